@@ -71,8 +71,7 @@ enum PeerMessages {
         let sample = Sample(bytes: bytes, isDatagram: words[0] == "datagram")
         if sample.isOutdated { return nil }
         guard sample.isAccepted else { return "refused: \(line)" }
-        return words[2] == "whole" && !sample.isReserved && !sample.isReadWhole
-            ? "no longer read to its end: \(line)" : nil
+        return words[2] == "whole" && !sample.isReadWhole ? "no longer read to its end: \(line)" : nil
     }
 }
 
@@ -85,7 +84,7 @@ private struct Sample {
         // The type of a datagram follows the sender's epoch, which has one byte in these runs.
         if isDatagram { return "datagram \(bytes[42])" }
         switch bytes[4] {
-        case 11, 12, 19, 21, 22, 24, 25, 26, 30, 40, 41, 43: return "frame \(bytes[4]).\(bytes[5])"
+        case 11, 12, 19, 21, 22, 24, 25, 26, 30, 40, 41: return "frame \(bytes[4]).\(bytes[5])"
         case 17: return "frame 17.\(bytes[6 + Int(bytes[5])])"
         default: return "frame \(bytes[4])"
         }
@@ -96,9 +95,6 @@ private struct Sample {
         guard bytes.count > 10, isDatagram || bytes[4] == Frame.FrameType.hello.rawValue else { return false }
         return bytes[isDatagram ? 8 : 10] < Frame.protocols.lowerBound
     }
-
-    /// Whether this is a frame that nodes skip without reading it.
-    var isReserved: Bool { !isDatagram && Frame.FrameType(rawValue: bytes[4])?.isReserved == true }
 
     var line: String {
         let digits = bytes.map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }

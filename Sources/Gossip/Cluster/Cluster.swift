@@ -419,10 +419,6 @@ package struct Cluster: Sendable {
             case .version: receiveVersion(try cursor.u8(bytes), from: peer, on: link, now: now, into: &effects, &out)
             case .replaced: try receiveReplaced(cursor, bytes, into: &effects, &out)
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
-            case .notice:
-                let notice = try Notice(&cursor, bytes)
-                guard notice.origin == peer else { break }
-                for body in notice.bodies { effects.append(.frame(peer, notice.type, body)) }
             case .ping: effects.append(.write(link, Self.emptyFrame(.pong, into: &out)))
             case .pong: break
             case .entries, .have, .want, .done, .heads, .confirm, .skipped:
@@ -432,10 +428,9 @@ package struct Cluster: Sendable {
                 replication.noteProgress(link, now: now)
                 effects.append(.state(link, type, cursor.offset..<cursor.end))
             case .presence, .groups, .forward, .handover, .view, .creditShares, .subjects, .lease, .history,
-                .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .journalCopies, .heartbeats, .pace,
+                .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .heartbeats, .pace,
                 .topicInterests, .liveEvent, .systemTime:
                 effects.append(.frame(peer, type, cursor.offset..<cursor.end))
-            case .reservedPrune, .reservedAnswers, .reservedPurpose, .reservedNoticeCounts: break
             }
         } catch {
             badFrames += 1

@@ -107,7 +107,7 @@ extension KeyRing {
         for ring in valid where (ring.keyset?.generation ?? .max) < keyset.generation {
             for key in ring.live where winner[key.id] == nil { drop(key.id) }
         }
-        // A node of 0.3.0 passes the keyset on without its cut-off.
+        // A keyset that 0.3.0 has stored lacks its cut-off.
         let copies = valid.compactMap(\.keyset).filter {
             $0.generation == keyset.generation && $0.createdMs == keyset.createdMs
         }

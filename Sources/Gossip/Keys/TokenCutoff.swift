@@ -26,7 +26,7 @@ package struct TokenCutoff: Equatable, Sendable {
         for token in kept.sorted() { out.append(text: token) }
     }
 
-    /// Decodes the end of a frame or a stored keyset, which 0.3.0 neither writes nor reads. Nil if no bytes remain.
+    /// Decodes the end of a frame or a stored keyset. Nil if no bytes remain, as in a keyset of 0.3.0.
     init?(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         guard cursor.remaining > 0 else { return nil }
         id = try cursor.text(bytes, limit: Self.maximumNameBytes)

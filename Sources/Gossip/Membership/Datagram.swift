@@ -52,7 +52,6 @@ enum Message: Equatable, Sendable {
 /// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: wants table), summary   |
 /// | 6    | welcome  | the receiver's address as the sender sees it (18), summary                               |
 /// | 7    | gossip   | none                                                                                     |
-/// | 8, 9 | reserved | release 0.3.0 may send them; only their rumors are read                                  |
 ///
 /// A summary is the digest of the logs (8) and the wall clock in milliseconds (varint).
 struct Datagram: Equatable, Sendable {
@@ -212,7 +211,7 @@ extension Message {
                 you: try Address(&fields, bytes), wantsTable: try fields.u8(bytes) & 1 != 0,
                 try .init(&fields, bytes))
         case 6: self = .welcome(you: try Address(&fields, bytes), try .init(&fields, bytes))
-        case 7, 8, 9: self = .gossip
+        case 7: self = .gossip
         default: return nil
         }
     }

@@ -1,5 +1,6 @@
 extension Frame {
     /// The type of a frame. All numbers are declared here, so that the compiler refuses a duplicate.
+    /// Earlier releases have used 43 and 64 to 68.
     package enum FrameType: UInt8, Sendable {
         // MARK: Handled by this module
 
@@ -79,21 +80,5 @@ extension Frame {
         case liveEvent = 47
         /// The system time of the sender's machine (`SystemTime`).
         case systemTime = 48
-
-        // MARK: Sent only by release 0.3.0
-
-        /// A request to confirm an entry of a journal. Later releases still respond with a confirmation (`PeerWaits`).
-        case journalCopies = 43
-        /// An envelope for `presence` and `subjects` frames (`Notice`).
-        case notice = 67
-        case reservedPrune = 64
-        case reservedAnswers = 65
-        case reservedPurpose = 66
-        case reservedNoticeCounts = 68
-
-        /// Whether a node skips this frame. Its number must not be given another meaning.
-        package var isReserved: Bool {
-            [.reservedPrune, .reservedAnswers, .reservedPurpose, .reservedNoticeCounts].contains(self)
-        }
     }
 }

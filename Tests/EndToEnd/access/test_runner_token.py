@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from support import releases
 from support.callers import Client, Secured
 from support.cluster import poll
 from support.commands import hypha, succeeded
@@ -311,22 +310,3 @@ def test_a_process_cannot_make_its_runner_fail_the_task_of_another_agent(site):
         """})
     await_log(folder, "exit code 7")
     assert site.operator.ok("GET", f"/api/tasks/{held['id']}")["status"] == "claimed"
-
-
-@pytest.mark.soak
-def test_agents_get_their_capabilities_while_an_upgrade_is_unfinished(tmp_path):
-    cluster = Secured(tmp_path, durable=True)
-    site, node = Site(cluster, tmp_path), cluster[0]
-    new, node.command[0] = node.command[0], releases.previous_binary()
-    try:
-        for _ in ("the previous release", "this one"):
-            cluster.start()
-            folder = site.run(cluster.operator, {"shout": "#!/bin/sh\n# hypha: capabilities=shouting\necho loud"})
-            assert site.output(capability="shouting") == "loud"
-            assert "may offer any capability, until" in folder.log.read_text()
-            folder.stop()
-            node.end()
-            node.command[0] = new
-    finally:
-        site.stop()
-        cluster.stop()

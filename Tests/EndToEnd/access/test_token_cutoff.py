@@ -11,7 +11,6 @@ import pytest
 from support.callers import Client, Secured, event, read_until
 from support.cluster import clean_environment, hypha_binary, poll
 from support.commands import hypha, succeeded
-from support.releases import previous_binary
 
 KEYS, REVOKE, ME = "/api/cluster/keys", "/api/cluster/keys?revoke=true", "/api/access/me"
 
@@ -214,39 +213,3 @@ def test_replacing_the_keys_revives_no_token_and_a_revocation_afterwards_ends_th
     assert works(later) and not works(ended)
     revoke(cluster)
     assert not works(later)
-
-
-@pytest.mark.soak
-def test_the_tokens_also_end_at_a_node_of_the_previous_release(tmp_path):
-    cluster = Secured(tmp_path, 2, durable=True)
-    new, old = cluster
-    current, old.command[0] = old.command[0], previous_binary()
-    try:
-        cluster.start()
-        cluster.tenant("acme")
-        kept, ended = (child(Client(old, cluster.operator.token), name).at(new) for name in ("ada", "bob"))
-        in_tenant = cluster.client("cy", tenant="acme").at(old)
-        refused = hypha("key", "rotate", "--revoke", "--dry-run", "--node", old.url, HYPHA_KEY=cluster.key)
-        assert "runs 0.3.0" in refused.stderr and works(cluster.operator, old)
-        revoke(cluster, kept.token_id)
-        poll(lambda: not works(ended, old) and not works(in_tenant, old), 20, "the tokens end at the old node")
-        later = cluster.client("di").at(old)
-
-        # The old node passes the keyset on without the cut-off.
-        Client(old, cluster.operator.token).ok("POST", KEYS)
-        poll(lambda: len(cluster.operator.ok("GET", KEYS)) == 2, 20, "the new node has the key")
-        unmarked = child(Client(old, cluster.operator.token), "eve")
-        poll(lambda: not works(unmarked), 20, "a token of the old node ends")
-
-        # It reads a keyset that the new release has stored.
-        new.end()
-        new.command[0] = previous_binary()
-        new.start()
-        old.end()
-        old.command[0] = current
-        old.start()
-        cluster.wait_ready()
-        for node in cluster:
-            assert works(kept, node) and works(later, node) and not works(ended, node)
-    finally:
-        cluster.stop()

@@ -5,10 +5,9 @@ import uuid
 
 import pytest
 
-from support import releases
 from support.access import Guarded
 from support.cluster import Cluster, poll
-from support.commands import Terminal, hypha, succeeded
+from support.commands import Terminal
 from support.events import bus, ids, topic
 from support.history import eventually, join_group, open_stream, policy_path, set_policy, stored
 from support.nats_wire import Wire, with_nats
@@ -218,23 +217,6 @@ def test_delivery_continues_after_a_node_restarts(cluster, live, restarted):
             return deliver(reader)
     with Socket(cluster[1], {"topic": live}) as reader:
         deliver(reader)
-
-
-@pytest.mark.soak
-def test_a_live_policy_needs_a_finished_upgrade(make_cluster):
-    old, new = cluster = make_cluster(2, durable=True)
-    current, old.command[0] = old.command[0], releases.previous_binary()
-    cluster.start()
-    assert respond(new, "PUT", policy_path("tokens"), {"live": True}).json()["reason"] == "upgrade_unfinished"
-    with Socket(new, {"topic": "tokens"}) as reader:
-        old.end()
-        old.command[0] = current
-        old.start()
-        cluster.wait_ready()
-        succeeded(hypha("upgrade", "finish", "--node", new.url))
-        make_live(cluster, "tokens")
-        await_patterns(old, 1)
-        assert old.emit(bus("tokens")) == reader.event()
 
 
 def test_grants_and_tenants_apply(tmp_path):

@@ -5,7 +5,6 @@ If a test here fails, change the code and not the fixtures. The soak run also re
 
 import json
 import shutil
-import uuid
 
 import pytest
 
@@ -16,7 +15,7 @@ from support.compatibility import kinds
 from support.compatibility.fixture import Fixture, Past, archives, authority, differences, observe
 from support.compatibility.openapi import breaking_changes
 from support.compatibility.recording import carry_forward, record
-from support.durable import copy_like_a_disk_image, replica
+from support.durable import replica
 from support.history import open_stream, publish
 from support.retention import consume
 from support.world import DAY, call, settle
@@ -35,11 +34,6 @@ def stored(request, tmp_path_factory) -> Fixture:
 def past(stored, tmp_path):
     with stored.world(tmp_path) as world:
         yield world
-
-
-@pytest.fixture
-def is_supported(stored, one) -> bool:
-    return stored.manifest["cluster_version"] >= one.metric("hypha_cluster_version_supported") - 1
 
 
 def test_every_release_has_fixtures():
@@ -63,17 +57,14 @@ def test_the_api_has_no_breaking_change(stored, openapi):
     assert not found, "\n".join(found)
 
 
-def test_a_cluster_keeps_its_state_and_finishes_its_work(stored, past, is_supported):
+def test_a_cluster_keeps_its_state_and_finishes_its_work(stored, past):
     manifest = stored.manifest
-    if not is_supported:
-        copy_like_a_disk_image(stored.folder / "a", past.machine("a").data)
-        assert "cluster version" in past[0].start().refused()
-        return
     stored.start(past)
     a, b = past
     assert [replica(a), replica(b)] == manifest["replicas"]
     for node in past:
-        assert node.get("/health").json()["cluster_version"] == manifest["cluster_version"]
+        oldest = node.metric("hypha_cluster_version_supported") - 1
+        assert node.get("/health").json()["cluster_version"] == max(manifest["cluster_version"], oldest)
         stored.check_responses(node)
 
     stored.upgrade(past)
@@ -97,9 +88,7 @@ def test_a_cluster_keeps_its_state_and_finishes_its_work(stored, past, is_suppor
     poll(lambda: len(call(a, "GET", "/api/executions?workflow=review")) == 3, 30, "the schedule has started one execution")
 
 
-def test_a_node_without_a_key_keeps_its_state(stored, is_supported, tmp_path):
-    if not is_supported:
-        pytest.skip("it needs the releases in between")
+def test_a_node_without_a_key_keeps_its_state(stored, tmp_path):
     with Past(tmp_path, stored.manifest["plain_time"]) as world:
         node = stored.start_plain(world)
         stored.check_responses(node, "plain_reads")
@@ -112,9 +101,7 @@ def test_a_node_without_a_key_keeps_its_state(stored, is_supported, tmp_path):
             stored.check_responses(node, "plain_reads")
 
 
-def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored, is_supported, tmp_path):
-    if not is_supported:
-        pytest.skip("it needs the releases in between")
+def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored, tmp_path):
     keys = stored.manifest["rekeyed_keys"]
     with Past(tmp_path, stored.manifest["rekeyed_time"]) as world:
         node = stored.start_rekeyed(world)
@@ -125,9 +112,7 @@ def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored,
             stored.check_responses(node, "rekeyed_reads")
 
 
-def test_a_backup_restores(stored, past, is_supported):
-    if not is_supported:
-        pytest.skip("it needs the releases in between")
+def test_a_backup_restores(stored, past):
     node = past.machine("restored")
     past.hypha("data", "restore", "--new-cluster", "--key-file", stored.folder / "keys", stored.folder / "backup", node.data)
     settle([node.start()])
@@ -153,39 +138,14 @@ def test_an_export_imports(stored, past, tmp_path):
     assert call(node, "GET", "/api/executions?status=running") == [] and call(node, "GET", "/api/schedules/nightly")["paused"]
 
 
-def test_a_processor_is_named_only_after_the_upgrade(stored, past):
-    if stored.manifest["cluster_version"] >= 12:
-        pytest.skip("its nodes know named processors")
-    stored.start(past)
-    patch = {"processor": {"topic": "review", "agent_id": "bob"}}
-    refusal = past[0].request("PATCH", "/api/chats/planning", json=patch)
-    assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
-    stored.upgrade(past)
-    assert call(past[0], "PATCH", "/api/chats/planning", patch)["processor"]["agent_id"] == "bob"
-
-
 def test_a_chat_keeps_its_id_through_the_upgrade_and_a_successor_starts_empty(stored, past):
     stored.start(past)
     call(past[0], "POST", "/api/chats", {"id": "early", "participants": ["bob"]}, "ada")
     call(past[0], "POST", "/api/chats/early/messages", {"content": "before"}, "ada")
-    if stored.manifest["cluster_version"] < 12:
-        stored.upgrade(past)
+    stored.upgrade(past)
     assert [one["content"] for one in call(past[0], "GET", "/api/chats/early/messages", agent="bob")] == ["before"]
     for chat in "planning", "early":
         assert past[0].post("/api/chats", {"id": chat, "created_by": "bob"}).status_code == 409
         call(past[0], "DELETE", f"/api/chats/{chat}")
         call(past[0], "POST", "/api/chats", {"id": chat}, "bob")
         assert call(past[0], "GET", f"/api/chats/{chat}/messages", agent="bob") == []
-
-
-def test_events_are_imported_only_after_the_upgrade(stored, past):
-    if stored.manifest["cluster_version"] >= 12:
-        pytest.skip("its nodes know imported events")
-    stored.start(past)
-    lines = [json.loads(line) for line in (stored.folder / "export.ndjson").read_text().splitlines()]
-    event = next(line["event"] for line in lines if line["kind"] == "event" and line["name"] == "orders")
-    request = {"format": 1, "kind": "event", "lines": [{"event": json.dumps(event | {"id": str(uuid.uuid4())}, separators=(",", ":"))}]}
-    refusal = past[0].post("/api/imports", request)
-    assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
-    stored.upgrade(past)
-    assert call(past[0], "POST", "/api/imports", request)["results"] == [{"status": "imported"}]

@@ -15,7 +15,6 @@ from hypha_cluster._request_socket import RequestSocket
 from hypha_cluster._transport import Nodes, Transport
 from hypha_cluster._values import random_id
 
-from support import releases
 from support.callers import Secured, event, paused
 from support.cluster import poll
 from support.machines import log_in, run
@@ -166,17 +165,6 @@ def test_another_node_receives_the_clock_of_writes_on_the_socket(tmp_path):
         asyncio.run(main())
     finally:
         world.stop()
-
-
-@pytest.mark.soak
-def test_a_node_without_the_socket_gets_http(make_cluster, over_http):
-    cluster = make_cluster(1)
-    cluster[0].command[0] = releases.previous_binary()
-    with Client(cluster.start()[0].url, retry_timeout=0) as client:
-        assert client.publish("old", "t", 0).data == 0
-        client.publish_many(NewEvent("old", "t", number) for number in (1, 2))
-        assert over_http == ["POST", "POST"]
-        assert numbers(client, "old") == [0, 1, 2]
 
 
 @pytest.mark.parametrize("value", [

@@ -85,7 +85,7 @@ struct KeysetTests {
         #expect(result.keyset == nil)
     }
 
-    @Test("A cut-off outlives a rotation at a node of 0.3.0, and is stored with the keyset")
+    @Test("A cut-off outlives a keyset that 0.3.0 has stored without it, and is stored with the keyset")
     func cutoff() throws {
         let revoked = first.revoked(for: 2)
         let cutoff = try #require(revoked.keyset?.cutoff)

@@ -10,7 +10,7 @@ from ._base_client import BaseClient
 from ._events import AsyncEventStream
 from ._transport import Transport
 from ._values import Duration, milliseconds, names, present, segment
-from .errors import NotFound, UnknownField
+from .errors import NotFound
 from .models import Event, Manifest, PromptAgent
 
 _AGENT_TOPICS = ("AgentLifecycle", "AgentStatusUpdates")
@@ -22,17 +22,7 @@ def _path(name: str) -> str:
 
 async def merge_manifest(transport: Transport, name: str, fields: Mapping[str, Any]) -> Any:
     """Registers an agent, keeps the other fields of its manifest, and returns the manifest."""
-    try:
-        return await transport.json("PUT", _path(name), fields, merge=True)
-    except UnknownField as error:
-        if error.field not in ("merge", "task_defaults"):
-            raise
-    # A node of release 0.3.0 can merge only into an existing manifest, and knows no defaults for tasks.
-    fields = {name: it for name, it in fields.items() if name != "task_defaults"}
-    try:
-        return await transport.json("PATCH", _path(name), fields)
-    except NotFound:
-        return await transport.json("PUT", _path(name), fields)
+    return await transport.json("PUT", _path(name), fields, merge=True)
 
 
 class AgentClient(BaseClient):

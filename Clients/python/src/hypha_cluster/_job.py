@@ -117,7 +117,7 @@ class Job:
         """If the claim is older than the agent's manifest, the next one is strict."""
         reason = f"{self._definition.name} is strict, but the cluster has assigned this task without that setting"
         if self.attempt.losses > 0:
-            await self._fail_with(NonRetryableError(f"{reason}; finish the upgrade from 0.3.0, and retry"))
+            await self._fail_with(NonRetryableError(f"{reason}; retry it"))
         else:
             await asyncio.sleep(_MANIFEST_TIME)
             await self._give_back(reason, counts_as_loss=True)

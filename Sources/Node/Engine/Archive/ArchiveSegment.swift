@@ -283,7 +283,6 @@ struct ArchiveSegment: Sendable {
         out.append(varint: UInt64(blobs.count))
         for blob in blobs { out += blob.digest.bytes }
         out += filter
-        // 0.3.0 ignores the bytes after the filter.
         for blob in blobs { out.append(text: blob.keeper.key.text) }
         return out
     }

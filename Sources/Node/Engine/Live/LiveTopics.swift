@@ -10,8 +10,6 @@ import JSON
 /// Delivery is at most once, and in the order in which a node has accepted the events. The frame of an event is its number at
 /// that node, as a varint, and its JSON.
 package struct LiveTopics: Sendable {
-    /// Nodes of an earlier release would store these events, and announce no subscribers.
-    package static let firstVersion: UInt8 = 12
     /// An event is dropped for a peer whose link has this many unsent bytes. Log entries may fill it to twice as much, so
     /// live events cannot stop them.
     static let maximumUnsentBytes = 2 << 20

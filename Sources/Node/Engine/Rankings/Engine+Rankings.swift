@@ -16,7 +16,7 @@ extension Engine {
     ///
     /// An event is never refused for the sake of the rankings, because its signals and its subscribers do not need them.
     mutating func rankingClock(for draft: some EventDraft, _ bytes: RawSpan, patterns: [[UInt8]]) -> UInt64? {
-        guard let scope = draft.rankedScope, cluster.version.active >= RankingTable.firstVersion else { return nil }
+        guard let scope = draft.rankedScope else { return nil }
         return JSONText.withCanonical(scope, bytes) { scope in
             // No owner can be near its share while a quarter of the limit is used.
             let hasSpace = rankings.byteCount < rankingsLimit / 4

@@ -13,9 +13,6 @@ import JSON
 /// This type knows neither the log nor the callers. `Engine+Rankings.swift` connects it to both. Scopes and patterns are
 /// canonical JSON text.
 package struct RankingTable: Sendable {
-    /// The first cluster version with rankings.
-    package static let firstVersion: UInt8 = 12
-
     struct Scope: Sendable {
         /// The memory of a scope without patterns, besides its name.
         static let emptyBytes = 384
@@ -154,7 +151,7 @@ package struct RankingTable: Sendable {
         fileprivate var scope = 0, pattern = 0
     }
 
-    /// Whether a snapshot needs no chunk. That is always so before `firstVersion`.
+    /// Whether a snapshot needs no chunk.
     var isEmpty: Bool { scopes.count == 0 && expiredThrough == 0 }
 
     /// Appends a chunk of about `limit` bytes, and returns whether more follow.

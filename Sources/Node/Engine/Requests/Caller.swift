@@ -57,15 +57,6 @@ package final class Caller: Equatable, Sendable {
         return Caller(agent, identity: nil, rights: rights)
     }
 
-    /// The same caller for a peer of release 0.3.0, which cannot decode grants for capabilities.
-    package var withoutCapabilityGrants: Caller {
-        guard let grants else { return self }
-        let rights = Rights(
-            subject: rights.subject, isAuthenticated: isAuthenticated,
-            grants: Grants(grants.all.filter { $0.kind != .capability }), limits: self.rights.limits)
-        return Caller(agent, identity: nil, rights: rights)
-    }
-
     /// Whether it has a grant for a name, given as canonical JSON text.
     package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
         isOperator || grants?.allows(verb, kind, name) == true

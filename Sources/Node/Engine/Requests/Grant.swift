@@ -46,9 +46,6 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case capability
     }
 
-    /// The cluster version that has added the kind `capability`. Before it, every caller has all capabilities.
-    package static let firstVersionWithCapabilities: UInt8 = 12
-
     /// Whether this is a `not` grant, which overrides other grants.
     package let isDenial: Bool
     package let verb: Verb

@@ -177,8 +177,9 @@ extension Engine {
 
     mutating func measurePace(_ reaction: inout Reaction) {
         guard pace.isDue(now: reaction.now) else { return }
-        let linked = cluster.version.active >= Pace.firstVersion ? cluster.mesh.linkedPeers : []
-        let peers = linked.map { (id: $0, isImpaired: cluster.membership.member($0)?.isImpaired ?? true) }
+        let peers = cluster.mesh.linkedPeers.map {
+            (id: $0, isImpaired: cluster.membership.member($0)?.isImpaired ?? true)
+        }
         let due = pace.check(Pace.Limits(settings), peers: peers, now: reaction.now)
         let frame = pace.frame(now: reaction.now)
         for peer in due { send(.pace, to: peer, &reaction) { $0 += frame } }

@@ -21,9 +21,6 @@ import Gossip
 /// A frame has three varints: the sender's monotonic clock in microseconds, its lag in milliseconds, and 1 if another frame
 /// follows after one interval, or else 0.
 struct Pace: Sendable {
-    /// Nodes of an earlier release send no clocks.
-    static let firstVersion: UInt8 = 12
-
     /// The time between measurements, the lag at which a node steps back, and the first `holdMs`.
     struct Limits: Sendable {
         let intervalMs: UInt64, lagMs: UInt64, holdMs: UInt64

@@ -147,9 +147,9 @@ struct Recovery: ~Copyable {
             found.sealed.append(WriteAheadLog.Sealed(number: number, end: engine.cluster.log.end, bytes: size))
         }
         endHistory()
-        // A node that has never joined has stored its release's lowest version, and has no upgrade that it could finish.
-        if !hasJoined { version.raiseToSupported() }
-        try version.checkWritable(fresh.settings.startingVersion(stored: version.active, isFounder: false))
+        // A tenant's core follows its host, which has made this check.
+        if hasJoined, fresh.settings.hosts == nil { try version.checkIsUpgraded() }
+        version.raiseToSupported()
         engine.countDocumentReferences()
         blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
         if let first, first > segments.last?.file.number ?? 0 {

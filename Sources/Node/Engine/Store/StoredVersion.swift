@@ -25,19 +25,18 @@ struct StoredVersion {
         active = max(active ?? 0, UInt8(version))
     }
 
+    /// Moves data from before the supported range to its start. That needs no migration, because every release reads
+    /// all earlier formats.
     mutating func raiseToSupported() {
         if let stored = active { active = max(stored, supported.lowerBound) }
     }
 
-    /// Throws if this release can no longer write the formats of a version.
-    func checkWritable(_ version: UInt8) throws(StoreError) {
-        guard version < supported.lowerBound else { return }
-        let release =
-            version == ClusterVersion.first
-            ? "Hypha 0.3.0" : "the release that supports versions \(version) and \(version + 1)"
+    /// Throws for a member of a cluster that began before release 0.3.0 and has not finished that upgrade.
+    func checkIsUpgraded() throws(StoreError) {
+        guard let active, active == ClusterVersion.first, !supported.contains(active) else { return }
         throw StoreError(
             .olderFormat,
-            "the data directory has cluster version \(version), and this release needs at least \(supported.lowerBound); "
-                + "first run \(release) on it, and finish the upgrade with `hypha upgrade finish`")
+            "the data directory has cluster version \(active), and this release needs at least \(active + 1); "
+                + "first run Hypha 0.3.0 on it, and finish the upgrade with `hypha upgrade finish`")
     }
 }

@@ -30,7 +30,6 @@ extension Engine {
     /// Sends the peers the changes to the topic patterns of this node's subscribers, and all patterns to new peers.
     mutating func sendInterests(_ reaction: inout Reaction) {
         let changes = sessions.topicInterests.hasChanges ? sessions.topicInterests.takeChanges() : []
-        guard cluster.version.active >= LiveTopics.firstVersion else { return }
         for body in changes { broadcast(.topicInterests, body, &reaction) }
         guard !live.uninformedPeers.isEmpty else { return }
         let whole = sessions.topicInterests.whole()

@@ -13,8 +13,6 @@ import JSON
 ///
 /// A frame is `completeSinceMs`, a count, and for each heartbeat the agent's name and the time. Numbers are varints.
 package struct Heartbeats: Sendable {
-    /// Nodes of an earlier release read heartbeats only from the log.
-    package static let firstVersion: UInt8 = 12
     /// For each of the two generations. It is the default limit of agents.
     private static let maximumCount = 1_000_000
     private static let perFrame = 1_000

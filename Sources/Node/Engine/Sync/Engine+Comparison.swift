@@ -6,7 +6,7 @@ import Gossip
 /// therefore exchange hashes, and on a mismatch each merges the other's snapshot.
 ///
 /// A frame starts with one byte. 1 reports a mismatch. 0 is followed by the digest of the logs (8 bytes), the hash of
-/// the documents (8 bytes), a `SignalDigest`, and the hash of the rankings (8 bytes), which release 0.3.0 omits and ignores.
+/// the documents (8 bytes), a `SignalDigest`, and the hash of the rankings (8 bytes).
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
     mutating func compareState(with link: LinkID, _ reaction: inout Reaction) {
@@ -32,7 +32,7 @@ extension Engine {
         guard try cursor.u64(bytes) == cluster.log.digest, allows(.read) else { return }
         let isSame = try cursor.u64(bytes) == documents.hash
         let minutes = try SignalDigest(&cursor, bytes).minutes(differingFrom: signals.map)
-        let rankingsDiffer = cursor.remaining > 0 ? try cursor.u64(bytes) != rankings.digest() : false
+        let rankingsDiffer = try cursor.u64(bytes) != rankings.digest()
         counters.comparisons += 1
         guard !isSame || !minutes.isEmpty || rankingsDiffer else { return }
         counters.mismatches += 1

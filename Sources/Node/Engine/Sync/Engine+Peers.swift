@@ -11,9 +11,7 @@ extension Engine {
         noteLinkWhileJoining(to: peer, &reaction)
         presence.linked(peer, nonce: nonce, now: reaction.now)
         for body in presence.whole() { send(.presence, to: peer, &reaction) { $0 += body } }
-        if cluster.version.active >= Heartbeats.firstVersion {
-            for body in heartbeats.whole() { send(.heartbeats, to: peer, &reaction) { $0 += body } }
-        }
+        for body in heartbeats.whole() { send(.heartbeats, to: peer, &reaction) { $0 += body } }
         pace.forget(peer)
         peerWaits.noteLinkChange(to: peer)
         live.linked(peer, nonce: nonce)
@@ -52,7 +50,6 @@ extension Engine {
             case .systemTime: try receiveSystemTime(bytes, from: peer, &reaction)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
             case .readBarrier: try receiveProbe(bytes, from: peer, &reaction)
-            case .journalCopies: try confirmCopy(bytes, to: peer, &reaction)
             case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
             case .history: try receiveHistory(bytes, from: peer, &reaction)
             case .search: try receiveSearch(bytes, from: peer, &reaction)
@@ -70,7 +67,7 @@ extension Engine {
                 case .history: "history"
                 case .handover: "handover"
                 case .search: "search"
-                case .readBarrier, .journalCopies: "name of an entry"
+                case .readBarrier: "name of an entry"
                 case .blobCopies: "blob frame"
                 default: "lease"
                 }

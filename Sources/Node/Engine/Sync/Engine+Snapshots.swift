@@ -13,7 +13,7 @@ import JSON
 /// | 4 unserved | held events below their log's floor, such as pinned ones, in the format of `entries` |
 /// | 5 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
 /// | 6 signal growth | per `SignalGrowth.Row`: window (varint), owner (varint length and UTF-8), bytes (varint) |
-/// | 7 rankings | a chunk of `RankingTable.encodeChunk`; only from cluster version 12 on |
+/// | 7 rankings | a chunk of `RankingTable.encodeChunk` |
 struct SnapshotPart: Sendable {
     enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries, signalGrowth, rankings }
 

@@ -147,19 +147,6 @@ extension Engine {
     mutating func stopRequestingIfIdle() {
         if acks.isEmpty, !peerWaits.awaitsCopies { cluster.cancelConfirmations() }
     }
-
-    /// Confirms an entry to a node of release 0.3.0, which repeats its request once a second.
-    ///
-    /// A frame is a byte, 0 for the request and 1 for the confirmation, and the entry's log and sequence number as varints.
-    mutating func confirmCopy(_ bytes: RawSpan, to peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError) {
-        var cursor = ByteCursor(bytes)
-        let (isRequest, entry) = (try cursor.u8(bytes) == 0, try cursor.entryName(bytes))
-        guard isRequest, cluster.log.hasRead(entry.log, entry.sequence) else { return }
-        send(.journalCopies, to: peer, &reaction) {
-            $0.append(1)
-            $0.append(entry)
-        }
-    }
 }
 
 // MARK: - The writes of peers

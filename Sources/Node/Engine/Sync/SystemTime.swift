@@ -36,7 +36,7 @@ extension Engine {
     /// Asks the peers for their system times, for as long as this one differs from the clock. Call it on each tick.
     mutating func compareSystemTime(_ reaction: inout Reaction) {
         guard let aheadMs = systemTimeAheadMs, abs(aheadMs) <= SystemTime.maximumStepMs,
-            reaction.now >= systemTime.nextQuestion, cluster.version.active >= Pace.firstVersion
+            reaction.now >= systemTime.nextQuestion
         else { return }
         systemTime.nextQuestion = reaction.now.advanced(milliseconds: SystemTime.askEveryMs)
         systemTime.agreeing = []

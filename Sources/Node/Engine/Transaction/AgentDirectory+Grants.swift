@@ -9,10 +9,8 @@ import JSON
 extension AgentDirectory {
     /// The tasks that a caller may be given; nil for all.
     package func workScope(of caller: Caller) -> WorkScope? {
-        caller.grants?.workScope(for: restrictsCapabilities ? [.task, .capability] : [.task])
+        caller.grants?.workScope(for: [.task, .capability])
     }
-
-    private var restrictsCapabilities: Bool { engine.cluster.version.active >= Grant.firstVersionWithCapabilities }
 
     /// Whether a worker's grants cover capabilities. A grant for a capability also covers those that an operator has
     /// included in it. The gateway capability needs `write cluster gateway` instead (`checkMayBeGateway`).
@@ -25,7 +23,7 @@ extension AgentDirectory {
 
     /// Throws 401 or 403 unless the caller's grants cover the capabilities.
     package func checkMayWork(for capabilities: [Name]) throws(NodeError) {
-        guard !capabilities.isEmpty, restrictsCapabilities,
+        guard !capabilities.isEmpty,
             let scope = engine.currentRequest.caller.grants?.workScope(for: [.capability])
         else { return }
         for name in capabilities where !covers([name], scope) {

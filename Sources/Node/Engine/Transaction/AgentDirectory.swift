@@ -148,12 +148,10 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return stored.flatMap { try? JSONValue($0) }?.wholeNumber
     }
 
-    /// From an agent's manifest. `strict` applies only after an upgrade, because release 0.3.0 would ignore it.
+    /// From an agent's manifest.
     package func taskDefaults(of agent: Name) -> TaskDefaults {
         let stored = engine.value(of: "task_defaults", in: .agent, agent)
-        var defaults = stored.flatMap { TaskDefaults(manifestValue: $0) } ?? TaskDefaults()
-        if engine.cluster.version.active < 12 { defaults.isStrict = false }
-        return defaults
+        return stored.flatMap { TaskDefaults(manifestValue: $0) } ?? TaskDefaults()
     }
 
     /// The capabilities that are declared to include this one.

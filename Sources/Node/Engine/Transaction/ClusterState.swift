@@ -41,17 +41,14 @@ package struct ClusterState: ~Copyable, EngineView {
     package var pausesWork: Bool { engine.settings.pausesWork }
     package mutating func finishPausingWork() { engine.settings.pausesWork = false }
 
-    /// Whether the formats and replicated rules of a cluster version are in force (docs/internals/versions.md).
-    package func hasVersion(_ version: UInt8) -> Bool { engine.cluster.version.active >= version }
+    /// Whether every node knows a feature, so that it may be used.
+    package func has(_ feature: ClusterFeature) -> Bool { engine.cluster.version.active >= feature.version }
 
-    /// Whether every node knows the feature.
-    package func has(_ feature: ClusterFeature) -> Bool { hasVersion(feature.version) }
-
-    /// Throws 409 until an upgrade to a cluster version is finished. `feature` is the singular subject of the message, such
-    /// as "importing events".
-    package func checkVersion(_ version: UInt8, for feature: String) throws(NodeError) {
-        guard !hasVersion(version) else { return }
-        throw .conflict("\(feature) needs cluster version \(version)")
+    /// Throws 409 until every node knows a feature. `subject` is the singular subject of the message, such as
+    /// "importing events".
+    package func require(_ feature: ClusterFeature, for subject: String) throws(NodeError) {
+        guard !has(feature) else { return }
+        throw .conflict("\(subject) needs cluster version \(feature.version)")
             .because(.upgradeUnfinished, advice: "upgrade all nodes, and run `hypha upgrade finish`")
     }
 

@@ -48,12 +48,8 @@ extension Dispatcher {
                 case .route(let endpoint, let parameters): (endpoint.key, parameters)
                 case .command(let command): (command.key, RequestParameters())
                 }
-            var caller = engine.currentRequest.caller
-            if engine.cluster.version.active < Grant.firstVersionWithCapabilities {
-                caller = caller.withoutCapabilityGrants
-            }
             let request = ForwardFrame.Forwarded(
-                key: key, parameters: parameters, caller: caller, body: entry.body,
+                key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
                 attachment: entry.attachment, read: entry.read)
             if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) {
                 entry.unanswered += 1

@@ -10,7 +10,6 @@ package struct WorkErasure: JSONRecord {
     package static let kind = DocumentKind(rawValue: "erasure")
     package static let container = kind.name("work")
     /// The first cluster version that knows the container.
-    private static let version: UInt8 = 12
 
     /// The document of the work.
     package private(set) var document = ""
@@ -36,7 +35,6 @@ package struct WorkErasure: JSONRecord {
 
     /// Call it after the request's first deletion, so that a full node does not refuse it.
     package func save(for owner: Owner, _ tx: inout Transaction) throws(NodeError) {
-        guard tx.cluster.hasVersion(Self.version) else { return }
         let field = "\(created.time)/\(created.replica.rawValue)"
         try tx.put(Self.container, [.set(field: field, value: encoded())], for: owner)
     }

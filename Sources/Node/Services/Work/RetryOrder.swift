@@ -15,10 +15,7 @@ struct RetryOrder {
     private static let adviceForTask = "post another task, because only an execution can be forked"
 
     /// A client's request to begin a round.
-    ///
-    /// - Throws: 409 if it is forced during an upgrade, because a node of release 0.3.0 would fail the new round.
-    init(for root: WorkID, round: Int, isForced: Bool, _ tx: inout Transaction) throws(NodeError) {
-        if isForced { try tx.cluster.checkVersion(12, for: "forcing a retry") }
+    init(for root: WorkID, round: Int, isForced: Bool, _ tx: inout Transaction) {
         forced = isForced ? ForcedRetry(round: round, stamp: tx.cluster.uniqueStamp(), atMs: tx.nowMs) : nil
         let fork = "choose the step to continue from with POST /api/executions/\(root.key)/fork"
         advice = root.kind == .task ? Self.adviceForTask : fork

@@ -26,11 +26,6 @@ struct AgentPermissions: Hashable, Sendable {
         Self(grants: Set(capabilities.map { CapabilityGrant.text(for: Name($0)) }))
     }
 
-    /// For a cluster that has not finished its upgrade from 0.3.0, where every agent may offer all capabilities.
-    var withoutCapabilities: Self {
-        Self(roles: roles, grants: grants.filter { $0.split(separator: " ").dropLast().last != "capability" })
-    }
-
     var definesWorkflow: Bool { !grants.isDisjoint(with: Self.workflowGrants) }
 
     /// As in a file's settings; empty if there are none.

@@ -75,14 +75,7 @@ actor AgentTokens {
 
     private func create(_ key: Key) async throws -> Token {
         let nowMs = WallClock.milliseconds()
-        let (fallback, untilMs) = (key.permissions.withoutCapabilities, nowMs + Self.lifetimeMs)
-        let created: JSONValue
-        do {
-            created = try await request(key, untilMs: untilMs)
-        } catch let error as APIError where fallback != key.permissions && Self.knowsNoCapabilities(error) {
-            log(key.agent, "may offer any capability, until the cluster's upgrade is finished and the runner restarts")
-            created = try await request(Key(agent: key.agent, permissions: fallback), untilMs: untilMs)
-        }
+        let created = try await request(key, untilMs: nowMs + Self.lifetimeMs)
         if let missing = created["withheld_grants"]?.elements, !missing.isEmpty {
             let grants = missing.map { "`\($0.plain)`" }.joined(separator: ", ")
             log(key.agent, "the runner's token lacks \(grants), and so does this agent; \(Problem.adviceForRunner)")
@@ -101,11 +94,6 @@ actor AgentTokens {
         do {
             return try await cluster.request(.post, "/api/access/tokens?ack=peer", body: body, retry: .idempotent)
         } catch let error as APIError where error.status == 403 { throw Problem(runnerLacks: error) }
-    }
-
-    /// A node of release 0.3.0 takes the grant for a mistake.
-    private static func knowsNoCapabilities(_ error: APIError) -> Bool {
-        error.has(.upgradeUnfinished) || error.status == 400 && error.message.contains("unknown kind capability")
     }
 
     private func renew(_ key: Key) async {

@@ -124,14 +124,12 @@ def simulate(*arguments) -> subprocess.CompletedProcess:
 
 def missing_types(samples: Path) -> set[str]:
     """The types of frame and datagram that this build sends, and a file of samples lacks."""
-    frames = (ROOT / "Sources/Gossip/Mesh/FrameType.swift").read_text().partition("// MARK: Sent only by")[0]
+    frames = (ROOT / "Sources/Gossip/Mesh/FrameType.swift").read_text()
     datagrams = (ROOT / "Sources/Gossip/Membership/Datagram.swift").read_text()
     declared = {f"frame {number}" for number in re.findall(r"case \w+ = (\d+)", frames)}
     declared |= {f"datagram {number}" for number in re.findall(r"case \.\w+: (\d+)$", datagrams, re.MULTILINE)}
     assert {"frame 1", "frame 19", "datagram 7"} <= declared, "a declaration has changed its form; adapt the patterns above"
-    # Release 0.3.0 sends some frames only inside a notice, whose type is 67.
-    text = samples.read_text()
-    return declared - set(re.findall(r"^\w+ \d+", text + text.replace("frame 67.", "frame "), re.MULTILINE))
+    return declared - set(re.findall(r"^\w+ \d+", samples.read_text(), re.MULTILINE))
 
 
 def record_messages(release: str, directory: Path, at: int):

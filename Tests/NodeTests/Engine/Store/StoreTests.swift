@@ -296,7 +296,7 @@ import Testing
         #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .otherCluster }
     }
 
-    @Test("The earlier release opens a directory until its upgrade is finished, and the one after the next only then")
+    @Test("The earlier release opens a directory until its upgrade is finished")
     func upgrade() throws {
         let old = Frame.protocols.upperBound
         var world = try StoreWorld()
@@ -308,8 +308,8 @@ import Testing
             return nil
         }
         world.post(1)
-        let before: [StoreError.Cause?] = [start(old...old + 1), start(old...old), start(old + 1...old + 2)]
-        #expect(before == [nil, nil, .olderFormat])
+        let before: [StoreError.Cause?] = [start(old...old + 1), start(old...old)]
+        #expect(before == [nil, nil])
         // The process has ended just after it marked the directory.
         let midway: [StoreError.Cause?] = [start(old...old, marked: old + 1), start(old...old + 1, marked: old + 1)]
         #expect(midway == [.newerFormat, nil])
@@ -320,6 +320,21 @@ import Testing
         #expect(refusal == .newerFormat && world.directory.contents == files)
         let later = start(old + 1...old + 2)
         #expect(later == nil)
+    }
+
+    @Test("A release opens data from before its range, which the earlier release then refuses")
+    func skippedRelease() throws {
+        let old = Frame.protocols.upperBound
+        var world = try StoreWorld()
+        world.post(1)
+        let written = world.node.core.engine.cluster.log.end
+        world.settings.supportedVersions = old + 2...old + 3
+        try world.restart()
+        world.pass(milliseconds: 1_000, step: 100)
+        #expect(world.node.core.engine.cluster.version.active == old + 2)
+        #expect(written > 0 && world.node.core.engine.cluster.log.end >= written)
+        world.settings.supportedVersions = Frame.protocols
+        #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .newerFormat }
     }
 
     @Test(

@@ -16,9 +16,9 @@ private struct Lab {
     private var sessions: [Name: (id: UInt64, node: Int)] = [:]
     private var lastSession: UInt64 = 100
 
-    init(nodes: Int = 3, versions: ClosedRange<UInt8> = Frame.protocols) {
+    init(nodes: Int = 3) {
         world.hasNetwork = true
-        for _ in 0..<nodes { world.add(profile: .fast) { $0.supportedVersions = versions } }
+        for _ in 0..<nodes { world.add(profile: .fast) }
         createChat()
     }
 
@@ -360,17 +360,5 @@ struct AttendanceTests {
         lab.crash("bob")
         lab.world.run(milliseconds: Lab.absenceMs)
         #expect(lab.turn() == ["ada"] && !lab.present().contains("bob"))
-    }
-
-    @Test("Until the upgrade is finished, the old rules hold and a request cannot wait")
-    func oldVersion() {
-        var lab = Lab(nodes: 1, versions: 11...11)
-        lab.connect("ada")
-        lab.ask("ada")
-        lab.crash("ada")
-        lab.world.run(milliseconds: Lab.absenceMs)
-        #expect(lab.turn() == ["ada"] && lab.present() == ["ada", "bob", "cyd"])
-        let refusal = lab.ask("bob", #"{"wait_ms":1}"#)
-        #expect(refusal.status == 409 && refusal.message.contains("hypha upgrade finish") && lab.turn() == ["ada"])
     }
 }

@@ -88,21 +88,6 @@ struct MarketTests {
         }
     }
 
-    @Test("Until the upgrade, signals keep work away from a failing agent, and give it work again after a while")
-    mutating func paths() {
-        world = NodeWorld(clocksAheadMs: [])
-        world.add { $0.supportedVersions = 11...11 }
-        world.registerAgent("boss", at: 0)
-        for i in 0..<5 { world.employ("w\(i)", UInt64(i + 1), with: ["sums"]) }
-        _ = work(0..<50, isBroken: true)
-        let late = work(50..<100, isBroken: true)
-        #expect(late < 5, "\(late) of the last 50")
-        // It is mended. Its path has to fade until nothing is known of it.
-        world.run(milliseconds: 60 * 60_000)
-        let back = work(100..<150, isBroken: false)
-        #expect(back >= 5, "\(back) of 50, of which a fifth would be its share")
-    }
-
     @Test("A task is not assigned to a bidder that has retired")
     mutating func retiredBidders() {
         let terms = "\"choose\":\"bids\",\"bid_ms\":1000,\"assigned_to\":[\"ada\",\"bob\"]"

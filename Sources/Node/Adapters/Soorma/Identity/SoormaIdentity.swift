@@ -110,9 +110,6 @@ package struct SoormaIdentity: Service, ~Copyable {
         _ tx: inout Transaction
     ) throws(NodeError) -> String {
         let new = tx.call.attachment as? NewToken
-        // Until the upgrade is finished, the grant cannot be stored, and every new token has all capabilities.
-        let namesCapabilities = tx.cluster.hasVersion(Grant.firstVersionWithCapabilities)
-        let grants = grants.filter { namesCapabilities || $0 != CapabilityGrant.all }
         return try tx.with(Access.self) {
             try $0.issue(
                 new, subject: subject, roles: [], grants: grants, untilMs: untilMs, for: principal,

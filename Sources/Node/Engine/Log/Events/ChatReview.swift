@@ -9,7 +9,7 @@ import JSON
 package enum ChatReview {
     package static let requestType = "ChatMessage"
 
-    /// It is below the prefix of ordinary replies, so that nodes and grants of release 0.3.0 allow replying.
+    /// It is below the prefix of ordinary replies, so that grants from release 0.3.0 allow replying.
     private static let replyPrefix = Array(replyPrefixText.utf8), replyPrefixText = "hypha.replies.chat."
     private static let requestTypeText = Array(requestType.utf8)
     private static let idBytes = 36

@@ -8,8 +8,6 @@ import JSON
 /// live (`AppliedEvent.isLive`), it matches no `Filter`, and `LogReader.read` does not return it. Code that shows history
 /// must ask for it with `LogReader.readHistory`.
 package enum ImportedEvent {
-    /// The first cluster version in which all nodes know the mark.
-    package static let firstVersion: UInt8 = 12
     /// As canonical JSON text. No node has this name, because names have no spaces.
     package static let origin = Array("data import".utf8)
 

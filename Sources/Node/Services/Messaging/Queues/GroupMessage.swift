@@ -55,8 +55,6 @@ enum GroupMessage: Equatable, Sendable {
 extension GroupMessage {
     /// The maximum deadline or delay in a message, in milliseconds: one day.
     static let maximumMs = 86_400_000
-    /// The cluster version that has `unreadable`.
-    static let firstVersionWithUnreadable: UInt8 = 12
     /// The delay before the next attempt if no consumer may read an event.
     static let unreadableDelayMs: UInt64 = 1_000
 

@@ -308,11 +308,7 @@ extension Queues {
             // it joined, but they may not cover a dead letter, a `ChatReview`, or a different filter that the group
             // got when a partition healed.
             guard tx.events.isReadable(event, for: tx.clients.caller(of: delivery.session)) else {
-                if tx.cluster.hasVersion(GroupMessage.firstVersionWithUnreadable) {
-                    update(name, &tx) { $0.returnUnreadable(key, into: &$1) }
-                } else {
-                    update(name, &tx) { _ = $0.nack(key, delayMs: GroupMessage.unreadableDelayMs, into: &$1) }
-                }
+                update(name, &tx) { $0.returnUnreadable(key, into: &$1) }
                 continue
             }
             guard groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {

@@ -6,9 +6,6 @@ import ServiceKit
 
 /// Keeps a caller that is no operator from gaining rights through the tokens and roles that it may change.
 extension Access {
-    /// The cluster version from which every member limits a token by its parent.
-    private static let firstVersionWithParents: UInt8 = 12
-
     /// Whether the caller manages all tokens, and not only its descendants.
     static func managesAccess(_ caller: Caller) -> Bool { caller.may(.manage, .cluster, "access") }
 
@@ -31,9 +28,6 @@ extension Access {
     /// whatever its grants are.
     mutating func checkMayCreateToken(for subject: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let caller = tx.caller
-        if !Self.managesAccess(caller) {
-            try tx.cluster.checkVersion(Self.firstVersionWithParents, for: "the grant `write cluster tokens`")
-        }
         guard subject != Name(caller.rights.subject), !caller.may(.act, .agent, subject) else { return }
         let creator = try TokenParent(caller)
         let isUnused = try tokens.all(of: subject, tx).allSatisfy { $0.lineage.contains(creator) }

@@ -292,7 +292,7 @@ extension Access {
         guard !Role.standard.contains(where: { $0.name == name }) else {
             throw .conflict("the role \(name) is built in; choose another name")
         }
-        try Self.checkCanStore(body.grants, tx)
+        try Self.checkSyntax(of: body.grants)
         try Self.checkIsOutsideOwnChain(role: name, tx)
         let isNew = !tx.documents.exists(Role.document(name))
         guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {

@@ -26,7 +26,7 @@ extension Access {
         for role in roles where try Role(role, tx.documents) == nil {
             throw .notFound("there is no role \(role.shown); `hypha role list` shows the roles")
         }
-        try Self.checkCanStore(grants, tx)
+        try Self.checkSyntax(of: grants)
         var lineage = try Lineage(try TokenParent(tx.caller), tx.documents)
         if replacesCaller, let replaced = lineage.ancestors.first { lineage = replaced.lineage }
         guard lineage.ancestors.count < Lineage.maximumLength else {
@@ -58,9 +58,7 @@ extension Access {
         if let key = new.modelKey { changes.append(.set(field: Field.modelDigest, value: key.digest)) }
         if let principal { changes.append(Field.principal.set(principal)) }
         if let audience { changes.append(Field.audience.set(audience)) }
-        if tx.cluster.hasVersion(Grant.firstVersionWithCapabilities) {
-            changes.append(Field.namesCapabilities.set(true))
-        }
+        changes.append(Field.namesCapabilities.set(true))
         try tx.put(Token.document(Name(new.id)), changes)
         let data: JSONValue = [
             "id": .string(new.id), "subject": .string(subject.text), "roles": roles.json, "grants": .texts(grants),
@@ -69,11 +67,9 @@ extension Access {
         return new.text
     }
 
-    /// Throws 400 for a malformed grant, and 409 for one that a member of the previous release could not read.
-    static func checkCanStore(_ grants: [String], _ tx: borrowing Transaction) throws(NodeError) {
-        for text in grants where try Grant(text, me: "somebody").kind == .capability {
-            try tx.cluster.checkVersion(Grant.firstVersionWithCapabilities, for: "the grant `\(text.shown)`")
-        }
+    /// Throws 400 for a malformed grant.
+    static func checkSyntax(of grants: [String]) throws(NodeError) {
+        for text in grants { _ = try Grant(text, me: "somebody") }
     }
 
     static func knownToken(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Token {

@@ -23,7 +23,7 @@ extension Token {
 
 /// Revokes each token that the `TokenCutoff` ends, as soon as this node has both.
 ///
-/// From then on it is like any revoked token: in lists, at nodes of 0.3.0, and after `--replace-keys` has discarded the
+/// From then on it is like any revoked token: in lists, and after `--replace-keys` has discarded the
 /// keyset. If two revocations meet, a token that only one of them has kept is therefore revoked too.
 struct CutoffSweep: Sendable {
     private static let tokensPerRun = 256

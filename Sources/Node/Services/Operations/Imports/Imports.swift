@@ -29,7 +29,7 @@ package struct Imports: Service, ~Copyable {
             about: "`hypha data import` sends these requests. Only the cluster's operators may, also for a tenant.",
             tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")],
             statuses: [
-                409: "The node lacks the earlier pieces of the line or an archive, or an upgrade is unfinished."
+                409: "The node lacks the earlier pieces of the line or an archive."
             ], audit: .byHandler(["data.imported"])
         ) { (service: inout Self, request: ImportRequest, tx) -> Response<ImportResults> in
             guard service.stagedPiece == nil else { throw interruption }
@@ -78,10 +78,6 @@ package struct Imports: Service, ~Copyable {
     private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> Response<ImportResults> {
         try Self.checkCaller(tx)
         try request.checkOptions()
-        if request.kind != .item {
-            // A node of an earlier release would deliver imported events as new ones.
-            try tx.cluster.checkVersion(ImportedEvent.firstVersion, for: "importing events and signals")
-        }
         try tx.checkMemory()
         var audit = AuditEntry()
         defer { audit.publish(request.kind, request.options, &tx) }

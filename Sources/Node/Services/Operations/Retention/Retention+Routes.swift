@@ -43,13 +43,12 @@ extension Retention {
             tag: tag,
             needs: [.manage("retention")], traits: .end,
             statuses: [
-                200: "The policy.", 409: "A live policy would starve a queue group, or needs a finished upgrade.",
+                200: "The policy.", 409: "A live policy would starve a queue group.",
             ], audit: .always("retention.set")
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let field = new.target.topic.text
             try checkCapacity(for: field, in: RetentionRules.policies, tx)
             if new.policy.isLive {
-                try tx.cluster.checkVersion(LiveTopics.firstVersion, for: "a live topic")
                 try checkGroups(under: tx.retention.rules.makingLive(new.target.topic), new.target, tx)
             }
             let stamp = try tx.putOrCreate(

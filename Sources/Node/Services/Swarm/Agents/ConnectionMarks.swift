@@ -10,9 +10,6 @@ import JSON
 /// any number of times therefore costs one log entry. If the write is refused, as at a full node, the agent stays present
 /// until its heartbeat times out.
 struct ConnectionMarks: Sendable {
-    /// A node of an earlier release would not remove the field when it takes a heartbeat.
-    private static let firstVersion: UInt8 = 12
-
     /// The agents with a session here whose field may be missing.
     private var unchecked: Set<Name> = []
     /// The agents that `write` checks next, in descending order.
@@ -29,7 +26,7 @@ struct ConnectionMarks: Sendable {
 
     mutating func write(_ tx: inout Transaction) {
         wake = nil
-        guard !unchecked.isEmpty || !queue.isEmpty, tx.cluster.hasVersion(Self.firstVersion) else { return }
+        guard !unchecked.isEmpty || !queue.isEmpty else { return }
         if queue.isEmpty { queue = exchange(&unchecked, with: []).sorted(by: >) }
         while let agent = queue.popLast() {
             if Self.hasSession(agent, tx), tx.agents.presence(of: agent)?.hasConnected == false {
@@ -57,15 +54,11 @@ extension AgentChanges {
     }
 
     /// Records a sign of life of a registered agent. It writes only a change of the agent's condition: its first heartbeat,
-    /// or the first after a silence or a connection. Until an upgrade is finished, it sets `field` every ten seconds.
+    /// or the first after a silence or a connection.
     package mutating func renew(_ field: AgentField, _ tx: borrowing Transaction) {
         guard let view else { return }
         let lastMs = field == .heartbeat ? view.heartbeatMs ?? 0 : view.aliveMs
         let isDue = tx.nowMs >= lastMs + Agents.heartbeatIntervalMs || hasLostConnection(tx)
-        guard tx.cluster.hasVersion(Heartbeats.firstVersion) else {
-            if isDue { noteAlive(in: field, tx) }
-            return
-        }
         // A program often registers several times as it starts.
         isHeartbeat = isDue || field == .heartbeat
         if isHeartbeat, view.value(.beating) == nil || hasLostConnection(tx) { noteAlive(in: .beating, tx) }

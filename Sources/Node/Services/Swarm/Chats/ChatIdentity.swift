@@ -22,9 +22,6 @@ extension DocumentKind {
 /// - The first chat that is not marked as renamed holds the id. The others have their keys as ids, and `ChatRenames`
 ///   marks them.
 package struct ChatIdentity: Equatable, Sendable {
-    /// The cluster version that has tagged keys.
-    static let firstVersion: UInt8 = 12
-
     /// The key of its documents.
     package let key: Name
     /// The id with which it was created. Stored messages, grants and retention policies name this one.

@@ -143,11 +143,10 @@ extension Chats {
         if isChosen { try Self.checkIsFree(id) }
         for agent in agents { try checkCapacity(for: agent, tx) }
         let changes = try creation(new, creator, agents, tx)
-        let isTagged = isChosen && tx.cluster.hasVersion(ChatIdentity.firstVersion)
-        if isChosen || type == .private, let wait = try Self.reserve(id, as: isTagged ? .chatID : .chat, &tx) {
+        if isChosen || type == .private, let wait = try Self.reserve(id, as: isChosen ? .chatID : .chat, &tx) {
             return wait
         }
-        let key = isTagged ? ChatKey.new(id, request: new.settings(by: creator), &tx) : ChatKey(id, tag: 0)
+        let key = isChosen ? ChatKey.new(id, request: new.settings(by: creator), &tx) : ChatKey(id, tag: 0)
         let stamp = try Self.write(changes, creating: key, &tx)
         reload(key.name, tx)
         let chat = try chat(id, for: creator, tx)
@@ -321,9 +320,7 @@ extension Chats {
                 throw .invalid(field: "join", "no other agent can join a private chat")
             }
             changes.append(Field.join.set(join))
-            if tx.cluster.hasVersion(ChatIdentity.firstVersion) {
-                changes.append(join == .open ? Field.closedAt.unset : Field.closedAt.set(closingTime(of: chat, &tx)))
-            }
+            changes.append(join == .open ? Field.closedAt.unset : Field.closedAt.set(closingTime(of: chat, &tx)))
             news.append(("join", .string(join.rawValue)))
         }
         if let processor = patch.processor {

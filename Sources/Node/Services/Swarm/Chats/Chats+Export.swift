@@ -35,7 +35,6 @@ extension Chats {
         let exists = tx.documents.exists(document.name)
         let creations = document.contents.filter { $0.name.hasPrefix(Chat.Field.bornPrefix) }
         let (key, isRenamed) = (ChatKey(document.key), try Chat.Field.renamed.value(in: document.stored) != nil)
-        if key.tag != 0 { try tx.cluster.checkVersion(ChatIdentity.firstVersion, for: "importing this chat") }
         let isTaken =
             exists
             ? !creations.contains { tx.documents.value(of: $0.name, in: document.name) == $0.value }

@@ -156,9 +156,7 @@ extension Chats {
         var membership = ChatMembership(
             isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway),
             isAfterRenaming: index[chat].identity?.isRenamed == true)
-        if needsOpenChat, tx.cluster.hasVersion(ChatIdentity.firstVersion) {
-            membership.joinedOpenAt = tx.cluster.uniqueStamp().time
-        }
+        if needsOpenChat { membership.joinedOpenAt = tx.cluster.uniqueStamp().time }
         return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 

@@ -10,9 +10,6 @@ struct ChatProcessor: JSONRecord, Equatable {
 
     enum Policy: String, CaseIterable { case store, refuse }
 
-    /// A node of an earlier cluster version would ignore `agent`.
-    private static let firstVersionWithAgent: UInt8 = 12
-
     private(set) var topic = "", agent: Name?, timeoutMs = 5_000, otherwise = Policy.store
 
     static let about = "An agent that replies to events on this topic may change messages before they are stored."
@@ -27,10 +24,9 @@ struct ChatProcessor: JSONRecord, Equatable {
     ]
 
     /// Throws unless the caller may publish on the processor's topic, because the node will publish there for each
-    /// sender. Naming an agent also needs its cluster version.
+    /// sender.
     func checkRights(_ tx: borrowing Transaction) throws(NodeError) {
         try tx.posting.checkMayPublish(on: topic)
-        if agent != nil { try tx.cluster.checkVersion(Self.firstVersionWithAgent, for: "processor.agent_id") }
     }
 
     /// The agents that may read the messages and reply (`ChatReview`).

@@ -10,7 +10,6 @@ import ServiceKit
 /// service has no state.
 package struct Rankings: Service, ~Copyable {
     private static let tag = Tag("Rankings", label: "signals", readsAgent: false)
-    private static let notUpgraded = "The upgrade from release 0.3.0 is not finished."
     private static let maximumPatterns = 1_000
 
     package init() {}
@@ -24,7 +23,7 @@ package struct Rankings: Service, ~Copyable {
         Route(
             .get, "/api/rankings/{scope}", "Rank the patterns of a scope",
             about: "The highest success rate comes first, and equal ones are ordered by pattern.", tag: tag,
-            needs: [.read(.scope, "{scope}")], statuses: [200: "The patterns that have counts.", 409: notUpgraded]
+            needs: [.read(.scope, "{scope}")], statuses: [200: "The patterns that have counts."]
         ) { (_, query: Query, tx) in try list(query, tx) },
         Route(
             .post, "/api/rankings/{scope}/choose", "Choose a pattern",
@@ -32,22 +31,17 @@ package struct Rankings: Service, ~Copyable {
                 Chooses by Thompson sampling: each pattern wins with the probability that it is the best one. The request \
                 changes nothing. Report the outcome as a `reward` or a `penalty`.
                 """, tag: tag, needs: [.read(.scope, "{scope}")], traits: .read,
-            statuses: [200: "The pattern to try.", 409: notUpgraded], audit: .exempt(.readOnly)
+            statuses: [200: "The pattern to try."], audit: .exempt(.readOnly)
         ) { (_, request: ChoiceRequest, tx) in try choose(request, &tx) }.example(#"{"patterns":["regex","parser"]}"#),
         Route(
             .delete, "/api/rankings/{scope}", "Forget the outcomes of a scope",
             about: "Also forgets those that other nodes accept at the same time. The scope's signals remain.", tag: tag,
-            needs: [.manage("rankings")], traits: .end, statuses: [204: "The scope has no counts.", 409: notUpgraded],
+            needs: [.manage("rankings")], traits: .end, statuses: [204: "The scope has no counts."],
             audit: .always("ranking.deleted")
         ) { (_, target: Target, tx) -> Response<NoContent> in
-            try checkVersion(tx)
-            return .noContent(stamp: tx.posting.forgetRanking(of: target.scope))
+            .noContent(stamp: tx.posting.forgetRanking(of: target.scope))
         },
     ]
-
-    private static func checkVersion(_ tx: borrowing Transaction) throws(NodeError) {
-        try tx.cluster.checkVersion(RankingTable.firstVersion, for: "ranking patterns")
-    }
 
     private static func scopes(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
         [RankedScope]
@@ -62,7 +56,6 @@ package struct Rankings: Service, ~Copyable {
     }
 
     private static func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Standing]> {
-        try checkVersion(tx)
         let ranking = tx.events.ranking(of: query.target.scope)
         let response = try query.page.response(ranking: ranking.order, tx.meter) { index in
             let pattern = ranking.counters.keys[index]
@@ -77,7 +70,6 @@ package struct Rankings: Service, ~Copyable {
 
     private static func choose(_ request: ChoiceRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Choice>
     {
-        try checkVersion(tx)
         tx.meter.charge(steps: 8 * request.patterns.count)
         var generator = tx.newGenerator()
         let ranking = tx.events.ranking(of: request.target.scope)

@@ -48,7 +48,7 @@ extension Tasks {
         if request.isForced { try tx.check(.manage, .task, task) }
         // A repeated request.
         if state.record.round > 0, !state.record.hasFailed { return .done(.ok(view(of: state, tx))) }
-        let order = try RetryOrder(for: .task(task), round: state.record.round + 1, isForced: request.isForced, &tx)
+        let order = RetryOrder(for: .task(task), round: state.record.round + 1, isForced: request.isForced, &tx)
         try Self.checkIsRetryable(state, order, tx)
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
         // A request at a coordinator cannot wait for a child.

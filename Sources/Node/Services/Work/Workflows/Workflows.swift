@@ -544,7 +544,7 @@ package struct Workflows: Service, ~Copyable {
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             let result = PartResult(
                 token: token, agent: agent, value: value, basis: known.basis(part), round: known.rounds.current,
-                question: Self.bindsApprovals(tx) ? question : nil
+                question: question
             ).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
             try ExecutionField.result.put(result, part: step, of: id, &tx)

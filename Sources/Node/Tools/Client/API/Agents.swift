@@ -24,16 +24,7 @@ extension Client {
     /// Registers an agent, applies a merge patch (RFC 7396) to its manifest, and returns the whole manifest.
     @discardableResult
     package func register(_ agent: String, merging fields: JSONValue) async throws -> JSONValue {
-        let path: Path = "/api/agents/\(agent)"
-        do {
-            return try await request(.put, "\(path)?merge=true", body: fields)
-        } catch let error as APIError where error.code == "unknown_field" && error.field == "merge" {
-            // The node runs release 0.3.0, where only `PATCH` merges and only `PUT` creates.
-            do { return try await request(.patch, path, body: fields) } catch let error as APIError where error.isAbsent
-            {
-                return try await request(.put, path, body: fields)
-            }
-        }
+        try await request(.put, "/api/agents/\(agent)?merge=true", body: fields)
     }
 
     /// Puts a message from ``agent`` into another agent's mailbox, and returns the stored message.

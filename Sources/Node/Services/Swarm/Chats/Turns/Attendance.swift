@@ -8,9 +8,6 @@ import JSON
 /// both sides of a partition. An agent without a connection is as present as the node that took its request
 /// (`TurnState.requestNodes`). If no such node is known, as after a moderator's grant, `slot_ms` alone limits its turn.
 struct Attendance: Sendable {
-    /// Coordinators of an earlier release would neither record nor remove the nodes of requests.
-    static let firstVersion: UInt8 = 12
-
     enum Standing: Sendable {
         case connected
         /// It uses no connection, and counts as present.
@@ -49,7 +46,6 @@ struct Attendance: Sendable {
 
     /// `named` is a further agent that the current request names.
     init(of state: TurnState, and named: Name? = nil, _ tx: borrowing Transaction) {
-        guard tx.cluster.hasVersion(Self.firstVersion) else { return }
         for agent in state.agents + (named.map { [$0] } ?? []) {
             standings[agent] = Self.standing(of: agent, requestNode: state.requestNodes[agent], tx)
         }

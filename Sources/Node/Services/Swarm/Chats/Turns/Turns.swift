@@ -127,7 +127,6 @@ package struct Turns: Service, ~Copyable {
         let state = try TurnState(of: chat.key, tx)
         // Reject a request that would fail at every node before forwarding it.
         let input = try input(of: request, state.rules, tx)
-        if request.waitMs > 0 { try tx.cluster.checkVersion(Attendance.firstVersion, for: "wait_ms on a turn") }
         return Coordinator(
             coordinator(of: chat.key, state, tx), of: "the turns of chat \(chat.id.shown)",
             isStrict: state.rules.strict || state.proposal != nil, attachment: Attendance.attachment(for: input, tx))

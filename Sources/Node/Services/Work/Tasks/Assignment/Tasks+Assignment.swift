@@ -231,17 +231,7 @@ extension Tasks {
         // The choice is random, but every node makes the same one.
         let text = Array("\(terms.id)\u{0}\(state.attempts)".utf8)
         let seed = XXH64.hash(text.span.bytes)
-        if tx.cluster.hasVersion(RankingTable.firstVersion) {
-            let draws = free.map { Tasks.sampleSuccessRate(of: $0.agent, for: terms, seed: seed, tx) }
-            return zip(free, draws).max { $0.1 < $1.1 }.map { ($0.0.worker, $0.0.agent) }
-        }
-        let sorted = free.sorted { $0.agent < $1.agent }
-        let weights = sorted.map { Tasks.strength(of: $0.agent, for: terms, tx) }
-        var point = Double(seed >> 11) / Double(1 << 53) * weights.reduce(0, +)
-        for (one, weight) in zip(sorted, weights) {
-            point -= weight
-            if point < 0 { return (one.worker, one.agent) }
-        }
-        return sorted.last.map { ($0.worker, $0.agent) }
+        let draws = free.map { Tasks.sampleSuccessRate(of: $0.agent, for: terms, seed: seed, tx) }
+        return zip(free, draws).max { $0.1 < $1.1 }.map { ($0.0.worker, $0.0.agent) }
     }
 }

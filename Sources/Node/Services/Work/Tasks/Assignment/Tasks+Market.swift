@@ -154,11 +154,6 @@ extension Tasks {
         return counts.map { $0.sample(using: &generator) }.min() ?? OutcomeCounts().sample(using: &generator)
     }
 
-    /// An agent's recent success with the task's skills, from 0 to 1. It decides until the cluster has rankings.
-    static func strength(of agent: Name, for terms: TaskTerms, _ tx: borrowing Transaction) -> Double {
-        terms.skills.map { path(from: $0, to: agent, tx) ?? unknownStrength }.min() ?? 1
-    }
-
     /// Rewards or penalizes the paths to an agent after an attempt, for tasks with `choose: signals`.
     static func mark(_ merit: Merit, of agent: Name, _ terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) {
         guard terms.choice == .signals else { return }

@@ -15,10 +15,9 @@ extension TaskState {
 
     var isExclusive: Bool { terms.strict || terms.concurrencyKey != nil || offer?.isKeyed == true }
 
-    /// How long the worker may continue after it has asked for this claim or renewal. Nil for other work, and during an
-    /// upgrade, because a coordinator of release 0.3.0 would not wait that long.
+    /// How long the worker may continue after it has asked for this claim or renewal. Nil for other work.
     func stopAfterMs(under claim: TaskClaim, _ tx: borrowing Transaction) -> UInt64? {
-        guard isExclusive, tx.cluster.hasVersion(12) else { return nil }
+        guard isExclusive else { return nil }
         // The first heartbeat may shorten the lease, and its response may be lost.
         let leaseMs = terms.settings.leaseMs(hasHeartbeats: true, isExclusive: true)
         // Only the clock of the node that has written the claim can tell its age.

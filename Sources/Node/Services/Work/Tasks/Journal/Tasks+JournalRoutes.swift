@@ -86,7 +86,6 @@ extension Tasks {
         throws(NodeError) -> Response<JournalPage>?
     {
         guard proposal == Self.awaitsMajority else {
-            // Release 0.3.0 sends further fields.
             let pending = try UncopiedCommit(json: proposal, .ignoringUnknownFields)
             guard let field = pending.field else { return .ok(pending.page) }
             let work = WorkID(holding: request.task)

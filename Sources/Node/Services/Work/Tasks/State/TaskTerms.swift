@@ -98,7 +98,7 @@ struct TaskTerms: Equatable, JSONRecord {
     enum Choice: String, CaseIterable, Sendable {
         /// The best reputation; ties go to the lowest load, then the lowest price.
         case best
-        /// A random choice, weighted by recent success at such tasks (`Tasks.strength`).
+        /// A random choice, weighted by recent success at such tasks (`Tasks.sampleSuccessRate`).
         case signals
         /// The lowest bid.
         case bids

@@ -6,9 +6,6 @@ import ServiceKit
 
 /// In a retry or a fork, replaces a definer whose access was revoked with the same subject's valid credential.
 struct DefinerReplacement: JSONRecord {
-    /// The first cluster version that reads it in an `ExecutionRetry`.
-    fileprivate static let version: UInt8 = 12
-
     var revoked = Author()
     var current = Author()
 
@@ -59,9 +56,6 @@ extension Workflows {
                         + "put the same workflow again with a valid token of that name, or start a new execution")
             }
             found.append(DefinerReplacement(revoked: revoked, current: current))
-        }
-        if forker == nil, !found.isEmpty {
-            try tx.cluster.checkVersion(DefinerReplacement.version, for: "a retry after its definer's revocation")
         }
         return found
     }

@@ -68,7 +68,7 @@ extension Workflows {
                 "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
             )
         }
-        let order = try RetryOrder(
+        let order = RetryOrder(
             for: .execution(id), round: known.rounds.current + 1, isForced: request.isForced, &tx)
         try checkIsRetryable(known, order, tx)
         if let child = try checkDescendants(from: Family(known), order, tx) {

@@ -56,8 +56,6 @@ struct ExecutionDecider: Sendable {
     /// The next deadline of the execution or of the parts that `check` was given.
     private(set) var dueMs: UInt64?
     private(set) var awaitsCapacity = false
-    /// See `Workflows.bindsApprovals`.
-    var bindsApprovals = true
 
     init(_ execution: Execution, me: ReplicaID, nowMs: UInt64) {
         (self.execution, self.me, self.nowMs) = (execution, me, nowMs)
@@ -138,7 +136,7 @@ struct ExecutionDecider: Sendable {
         case .workflow(let name): return [.begin(part, workflow: name), .decision(part.name, new(part.name, .running))]
         case .approval(let question, _, let withinMs, _):
             waiting.untilMs = withinMs.map { nowMs + $0 } ?? 0
-            if bindsApprovals { waiting.question = execution.questions[part.name] }
+            waiting.question = execution.questions[part.name]
             effects.append(.ask(part, question: question))
         case .pause(let ms): waiting.untilMs = nowMs + ms
         case .event(_, _, let withinMs): waiting.untilMs = withinMs.map { nowMs + $0 } ?? 0
@@ -200,7 +198,7 @@ struct ExecutionDecider: Sendable {
             if execution.terms.call != nil { (result.event, result.revision) = (mark, revision) }
         case .timeout(let value):
             (result.value, result.isTimeout) = (value, true)
-            if bindsApprovals { result.question = execution.questions[part.name] }
+            result.question = execution.questions[part.name]
         case .child(let child) where child.end.status == .completed:
             (result.value, result.childEnding, result.revision) = (child.output, child.ending, revision)
         case .child(let child):

@@ -162,7 +162,6 @@ extension Workflows {
         // Without a backlog or an open `for_each`, the agenda is dropped, and the next check covers all parts.
         defer { if !agenda.isEmpty || execution.windows.count > 0 { agendas[key] = agenda } }
         var decider = ExecutionDecider(execution, me: tx.cluster.me, nowMs: max(timerMs ?? 0, tx.nowMs))
-        decider.bindsApprovals = Self.bindsApprovals(tx)
         do throws(NodeError) {
             // A write comes back as a change of the document, and the same parts are then checked again.
             if try markOrphan(key, execution, &tx) { return .unchanged }

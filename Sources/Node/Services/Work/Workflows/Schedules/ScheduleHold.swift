@@ -10,8 +10,6 @@ import ServiceKit
 enum ScheduleHold {
     /// How long it is kept after the owner has deleted the schedule.
     static let keptMs: UInt64 = 30 * 86_400_000
-    /// Earlier nodes would neither respect a hold nor end it.
-    private static let firstVersion: UInt8 = 12
     /// Its value is the workflow that the schedule ran. Otherwise the owner could switch to a workflow that it manages.
     private static let field = Stored(.schedule, "hold", .anyName)
 
@@ -21,21 +19,11 @@ enum ScheduleHold {
     }
 
     /// The changes that go with a change of the pause.
-    static func changes(from old: Pause, to new: Pause, for workflow: Name, _ tx: borrowing Transaction) -> [DocumentMap
-        .Change]
-    {
-        guard tx.cluster.hasVersion(firstVersion) else { return [] }
+    static func changes(from old: Pause, to new: Pause, for workflow: Name) -> [DocumentMap.Change] {
         if new == .byManager { return [field.set(workflow)] }
         return old == .byManager ? [field.unset] : []
     }
 
-    /// The hold for a manager's pause that was set before the upgrade to cluster version 12.
-    ///
-    /// - Throws: 409 until that upgrade is finished.
-    static func adopting(pauseOf schedule: Schedule, _ tx: borrowing Transaction) throws(NodeError)
-        -> DocumentMap.Change
-    {
-        try tx.cluster.checkVersion(firstVersion, for: "deleting a schedule that an operator has paused")
-        return field.set(schedule.workflow)
-    }
+    /// The hold for a manager's pause that release 0.3.0 has stored without one.
+    static func adopting(pauseOf schedule: Schedule) -> DocumentMap.Change { field.set(schedule.workflow) }
 }

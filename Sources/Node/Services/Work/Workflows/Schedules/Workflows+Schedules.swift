@@ -143,7 +143,7 @@ extension Workflows {
     private static func set(_ pause: Pause, of name: Name, _ old: Schedule, for workflow: Name, _ tx: inout Transaction)
         throws(NodeError) -> HybridTimestamp
     {
-        let hold = ScheduleHold.changes(from: old.pause, to: pause, for: workflow, tx)
+        let hold = ScheduleHold.changes(from: old.pause, to: pause, for: workflow)
         return try change(
             name, from: old, pause == .off ? .resumed : .paused, [old.owner[paused].set(pause)] + hold, &tx)
     }
@@ -187,7 +187,7 @@ extension Workflows {
         }
         // Removing the document would also delete another caller's schedule that this node has not received yet.
         var fields = try Ownership.transfer(.schedule, name, to: nil, fields: ownedFields, tx)
-        if old.pause == .byManager, held == nil { fields.append(try ScheduleHold.adopting(pauseOf: old, tx)) }
+        if old.pause == .byManager, held == nil { fields.append(ScheduleHold.adopting(pauseOf: old)) }
         return try change(name, from: old, .deleted, fields, &tx)
     }
 

@@ -59,10 +59,6 @@ extension Workflows {
         ]
     }
 
-    /// Whether requests and answers are stored with the digest of their question. Release 0.3.0 would ignore it, and
-    /// derive another state from the same fields.
-    static func bindsApprovals(_ tx: borrowing Transaction) -> Bool { tx.cluster.hasVersion(12) }
-
     private enum Asker {
         case execution(Name, steps: [AskingTask])
         case task(AskingTask)

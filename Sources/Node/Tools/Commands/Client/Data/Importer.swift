@@ -28,7 +28,6 @@ struct Importer {
 
     private enum Outcome: String, CaseIterable { case imported, present, omitted, refused }
 
-    private static let firstClusterVersion = 12
     private static let batchBytes = 512 << 10
     /// The most topics for which omitted events are counted before they are reported.
     private static let maximumTopics = 1_000
@@ -118,21 +117,10 @@ struct Importer {
                 "\(command.file) has the format \(version), and this release reads up to \(ExportFormat.version); "
                     + "import it with the release that has written it")
         }
-        do { try await checkClusterVersion() } catch { throw stop(at: line, error) }
         (format, tenant) = (
             version, command.settings.tenant.isEmpty ? header["tenant"]?.string : command.settings.tenant
         )
         stage = .importing(client(for: tenant))
-    }
-
-    /// A node of 0.3.0 would import credits, tokens and unfinished work, also as the coordinator of another node.
-    private func checkClusterVersion() async throws {
-        let upgrade = try await client(for: nil).request(.get, "/api/cluster/upgrade")
-        guard upgrade["cluster_version"]?.wholeNumber ?? 0 >= Self.firstClusterVersion else {
-            throw Problem(
-                "an import needs cluster version \(Self.firstClusterVersion); upgrade all nodes, and run `hypha upgrade finish`"
-            )
-        }
     }
 
     /// A long import should survive a brief 503. All its requests are safe to repeat.

@@ -93,12 +93,7 @@ struct KeyRotateCommand: AsyncCommand {
     }
 
     private func preview(_ client: Client) async throws -> JSONValue {
-        do {
-            return try await client.request(
-                .post, withOptions("/api/cluster/revocation-preview"), body: ["keep": .texts(kept)])
-        } catch let error as APIError where error.status == 404 && error.message.contains("revocation-preview") {
-            throw Problem("this node runs 0.3.0, which cannot end the tokens; use a node that is upgraded")
-        }
+        try await client.request(.post, withOptions("/api/cluster/revocation-preview"), body: ["keep": .texts(kept)])
     }
 
     private static func text(of preview: JSONValue) -> String {
