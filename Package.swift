@@ -134,7 +134,7 @@ let package = Package(
         module("ServiceKit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["Search"]),
         module("NodeCore", uses: parts, settings: [importingFeatures, inlinable]),
         module("HyphaClient", "Tools/Client", uses: system),
-        module("CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"]),
+        module("CLISupport", "Tools/CLISupport", uses: system + ["CRDT", "HyphaClient"]),
         module("Gateway", "Tools/Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
         module("Runner", "Tools/Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
         module("Bridge", "Tools/Bridge", uses: system + ["HyphaClient", "CLISupport"]),

@@ -1,7 +1,9 @@
 """Fixtures that start clusters, and a hook that attaches the nodes' logs to every test failure."""
 
 import gc
+import shutil
 import signal
+import uuid
 
 import pytest
 
@@ -81,6 +83,23 @@ def openapi(tmp_path_factory) -> dict:
         cluster.stop()
     schemas.watch(document)
     return document
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_state_home(tmp_path_factory):
+    """Keeps the default data directories of nodes out of the user's home."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def state_home(shared_state_home, tmp_path_factory, monkeypatch):
+    """A test that reuses the ports of an earlier one must not find its data."""
+    folder = tmp_path_factory.getbasetemp() / f"state-{uuid.uuid4().hex[:8]}"
+    monkeypatch.setenv("XDG_STATE_HOME", str(folder))
+    yield folder
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True)

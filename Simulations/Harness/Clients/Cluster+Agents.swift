@@ -458,7 +458,7 @@ extension AckLevel {
     /// The minimum number of copies that this level requires in a cluster of `size` nodes.
     func nodes(_ size: Int) -> Int {
         switch self {
-        case .local, .peer: 1
+        case .local, .peer, .standard: 1
         case .disks(let count), .memory(let count): count
         case .majority: size / 2 + 1
         }

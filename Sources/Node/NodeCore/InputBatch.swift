@@ -29,5 +29,8 @@ extension NodeCore {
         case answered(bytes: Int)
         /// The request waits, or the input was no request. No request with the same id may follow before the reply.
         case unanswered
+        /// The input of a stream has added to many writes that wait for copies. Read no more from that stream until it is
+        /// sent a message.
+        case congested
     }
 }

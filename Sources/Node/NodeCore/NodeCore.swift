@@ -304,10 +304,13 @@ package struct NodeCore: ~Copyable, Sendable {
         var id: RequestID?
         if case .request(let request, _, _, _, _) = input { id = request }
         let (start, heldBefore) = (reaction.effects.count, id.map { engine.heldReplies(to: $0) })
+        let waitingBefore = engine.waitingWrites
         acceptOrPostpone(input, bytes, &reaction)
         if !isDirect { followInBatch(&reaction) }
         engine.finishInBatch(&reaction)
-        guard let id else { return .unanswered }
+        guard let id else {
+            return engine.waitingWrites > max(waitingBefore, AckWaits.congestedCount) ? .congested : .unanswered
+        }
         if let bytes = reaction.bodyBytes(ofReplyTo: id, from: start) { return .answered(bytes: bytes) }
         return engine.heldReplies(to: id) != heldBefore ? .answered(bytes: 0) : .unanswered
     }
@@ -493,8 +496,7 @@ package struct NodeCore: ~Copyable, Sendable {
         _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
-        // A client may send an ack level with any request, but it has no meaning for a read.
-        let ack = traits.isWrite ? ack : .local
+        let ack = traits.level(for: ack)
         guard let token, !engine.hasApplied(token) else {
             return respond(id, request, traits, credential, ack, Engine.UnmetToken(), stage, bytes, &reaction)
         }

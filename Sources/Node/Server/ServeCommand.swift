@@ -40,6 +40,8 @@ struct ServeCommand: Command, Equatable {
     var profile = Profile.lan
     var config = ""
     var data = ""
+    var isInMemory = false
+    var startsAfresh = false
     var acceptsLoss = false
     var cluster = "hypha"
     var clusterSize = 1
@@ -74,6 +76,8 @@ struct ServeCommand: Command, Equatable {
         detail: """
             Flags override environment variables, which override the --config file, which overrides the defaults.
             A config file has lines like `join = 10.0.0.5:7946`: the names of the flags without the leading dashes.
+            The default data directory is below $XDG_STATE_HOME/hypha, and depends on the working folder, --gossip and
+            --cluster-size. A node that only joins others on this machine stays in memory unless it has --data.
             Port 0 lets the system choose. On SIGTERM the node leaves the cluster gracefully and exits with 0. On SIGHUP
             it reloads the config file and reopens the log file.
             """,
@@ -83,7 +87,7 @@ struct ServeCommand: Command, Equatable {
                 "serve --http 127.0.0.1:5001 --gossip 127.0.0.1:7947 --join 127.0.0.1:7946",
                 "a second node on the same machine"
             ),
-            ("serve --data data/node-1", "keeps its data across restarts"),
+            ("serve --data data/node-1", "with a data directory of your choice"),
             ("serve --lan --data ~/hypha", "the first node on a LAN"),
         ])
 
@@ -140,8 +144,10 @@ struct ServeCommand: Command, Equatable {
                 Read.choice(profiles)),
             .value("config", "FILE", \.config, "Settings as `key = value` lines, # for comments", Read.text),
             .value(
-                "data", "DIR", \.data, "Data directory", default: "in memory",
+                "data", "DIR", \.data, "Data directory", default: "below $XDG_STATE_HOME/hypha",
                 Read.text),
+            .toggle("memory", \.isInMemory, "Keep the data only in memory, and lose it at the exit"),
+            .toggle("fresh", \.startsAfresh, "Delete the default data directory first", variable: false),
             .toggle(
                 "accept-loss", \.acceptsLoss, "Start with a damaged --data that no peer can repair", variable: false),
             .toggle("safe-mode", \.isSafeMode, "Make no decisions, so a harmful document can be deleted"),
@@ -229,6 +235,9 @@ struct ServeCommand: Command, Equatable {
     /// A node founds a cluster without being asked only if nothing in its settings involves another machine.
     var founding: Founding { !lan && ([gossip] + join).allSatisfy(\.isLoopback) ? .local : .onRequest }
 
+    /// A node that joins others on this machine is usually an experiment. With a directory, it would stay a voter for good.
+    var hasDirectory: Bool { !data.isEmpty || !isInMemory && (join.isEmpty || founding != .local) }
+
     var replication: Replication.Settings {
         Replication.Settings(
             retention: ReplicatedLog.Retention(bytes: logBytes, entries: logEvents, ageMs: logAgeMs),
@@ -248,13 +257,18 @@ struct ServeCommand: Command, Equatable {
         if webTokens.file.isEmpty, webTokens != Self().webTokens {
             throw Self.usageError("--jwt-issuer and --jwt-audience apply to the tokens of --jwks; name that file")
         }
-        if lan, data.isEmpty {
+        if let conflict = StateDirectory.conflict(
+            data: data, isInMemory: isInMemory || !hasDirectory, startsAfresh: startsAfresh)
+        {
+            throw Self.usageError(conflict)
+        }
+        if lan, !hasDirectory {
             throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
         }
-        if historyBytes ?? 0 > 0, data.isEmpty {
+        if historyBytes ?? 0 > 0, !hasDirectory {
             throw Self.usageError("--history-bytes applies to a data directory; name one with --data")
         }
-        if acceptsLoss, data.isEmpty {
+        if acceptsLoss, !hasDirectory {
             throw Self.usageError("--accept-loss applies to a damaged data directory; name it with --data")
         }
     }
@@ -329,7 +343,7 @@ struct ServeCommand: Command, Equatable {
     /// Checks the arguments that `hypha cluster` passes on to each node, so that a mistake is reported at once.
     static func check(_ cluster: ClusterCommand) throws(UsageError) {
         let reader = try ArgumentReader(for: Self.self, cluster.serveArguments, environment: [:])
-        for name in ["name", "http", "gossip", "advertise", "join", "profile", "data", "obey-stdin"]
+        for name in ["name", "http", "gossip", "advertise", "join", "profile", "data", "memory", "fresh", "obey-stdin"]
         where reader.text(of: name) != nil {
             throw ClusterCommand.usageError("--\(name) after '--' is set by hypha cluster for each node")
         }
@@ -341,7 +355,13 @@ struct ServeCommand: Command, Equatable {
         let log = Log(
             name: obeysStdin && logFormat == .text ? nil : name, format: logFormat, minimum: logLevel)
         if let exposureWarning { log(.warning, exposureWarning) }
-        throw ExitCode(try serve(self, log: log))
+        var options = self
+        if data.isEmpty, hasDirectory {
+            let directory = try StateDirectory(of: "serve", gossip: gossip.description, nodes: clusterSize)
+            if startsAfresh { try directory.delete() }
+            options.data = directory.path
+        }
+        throw ExitCode(try serve(options, log: log))
     }
 
     /// The warning about `--insecure` if other machines can reach the node.

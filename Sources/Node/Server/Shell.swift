@@ -195,6 +195,7 @@ final class Shell {
         }
         let addresses = urls.joined(separator: ", ")
         log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
+        log(.info, options.data.isEmpty ? "its data is only in memory" : "its data is in \(options.data)")
         if options.isSafeMode {
             log(.warning, "safe mode: this node makes no decisions until it starts without --safe-mode")
         }

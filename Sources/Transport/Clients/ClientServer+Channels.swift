@@ -87,7 +87,7 @@ extension ClientServer {
         (connection.isPaced, connection.pipeline.heldBytes) = (true, heldBytes)
     }
 
-    /// Stops reading a streamed body or a line-protocol connection, as backpressure, until `release`.
+    /// Stops reading a streamed body, a WebSocket or a line-protocol connection, as backpressure, until `release`.
     package func hold(_ id: ConnectionID) { connection(id)?.isHeld = true }
 
     /// Resumes reading from a connection after `hold`.

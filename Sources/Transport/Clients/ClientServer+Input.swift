@@ -265,7 +265,7 @@ extension ClientServer {
         defer { connection.receiver = receiver }
         var span = bytes.mutableBytes
         reading: while !connection.isDead {
-            if used < bytes.count, connection.isCongested || mustYield(connection) { break }
+            if used < bytes.count, connection.isHeld || connection.isCongested || mustYield(connection) { break }
             let step = receiver.read(&span, at: &used)
             switch step {
             case .needMore: break reading

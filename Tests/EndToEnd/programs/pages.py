@@ -157,7 +157,7 @@ class Machine:
         # `python` is the one beside the binary if a wheel has installed that, and otherwise the one of the tests.
         path = f"{binaries}:{Path(hypha_binary()).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.environment |= {"HOME": str(home), "PWD": str(home), "PATH": path,
-                             "XDG_CONFIG_HOME": str(home / ".config"), "PYTHONUNBUFFERED": "1"}
+                             "XDG_CONFIG_HOME": str(home / ".config"), "XDG_STATE_HOME": "", "PYTHONUNBUFFERED": "1"}
         if address:
             self.join_network(address)
         for path in ("etc", "var"):

@@ -114,9 +114,12 @@ class Process:
             log.write(f"--- {time.strftime('%H:%M:%S')} {' '.join(self.command)}\n".encode())
             log.flush()
             self.child = subprocess.Popen(
-                self.command, stdin=self.stdin, stdout=log, stderr=log, env=clean_environment()
+                self.arguments(), stdin=self.stdin, stdout=log, stderr=log, env=clean_environment()
             )
         return self
+
+    def arguments(self) -> list[str]:
+        return self.command
 
     @property
     def running(self) -> bool:
@@ -191,6 +194,11 @@ class Node(Process):
         super().__init__(name, command + list(extra), directory / f"{name}.log")
         self.session = requests.Session()
         self.session.trust_env = False
+
+    def arguments(self) -> list[str]:
+        """A node without `--data` stays in memory. The previous release does so by default, and lacks the flag."""
+        needs_flag = "--data" not in self.command and hypha_binary() in self.command
+        return self.command + ["--memory"] * needs_flag
 
     def end(self):
         close_sessions([self])

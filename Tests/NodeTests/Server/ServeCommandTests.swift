@@ -96,12 +96,26 @@ struct ServeCommandTests {
         ("log-level", "debug", { $0.logLevel = .debug }),
     ]
 
+    @Test("A node has a data directory, unless it is told otherwise or only joins others on its machine")
+    func directory() throws {
+        let rows = [
+            ("", true), ("--lan", true), ("--insecure --join 10.0.0.5", true), ("--join 127.0.0.1 --data d", true),
+            ("--memory", false), ("--join 127.0.0.1", false),
+        ]
+        for (flags, expected) in rows {
+            #expect(try parse(flags.split(separator: " ").map(String.init)).hasDirectory == expected, "\(flags)")
+        }
+        #expect(refusal(["--memory", "--data", "d"])?.contains("exclude each other") == true)
+        #expect(refusal(["--fresh", "--data", "d"])?.contains("delete d yourself") == true)
+        #expect(refusal(["--fresh", "--join", "127.0.0.1"])?.contains("uses none") == true)
+    }
+
     @Test("Every flag also works with =, as a variable and as a line of a file")
     func everyFlag() throws {
         let tested = Set(Self.rows.map(\.flag)).union([
             "config", "accept-loss", "replace-keys", "insecure", "lan", "key-optional", "discover", "obey-stdin",
             "test-echo", "test-next-version",
-            "tls-cert", "tls-key", "client-ca", "safe-mode",
+            "tls-cert", "tls-key", "client-ca", "safe-mode", "memory", "fresh",
         ])
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")
         for row in Self.rows {
@@ -167,7 +181,7 @@ struct ServeCommandTests {
         #expect(options.http == ServeCommand().http)
         let chosen = HostPort(host: "10.0.0.1", port: 7)
         #expect(try parse(["--lan", "--data", "d", "--gossip", "10.0.0.1:7"]).gossip == chosen)
-        #expect(refusal(["--lan"])?.contains("--data") == true)
+        #expect(refusal(["--lan", "--memory"])?.contains("--data") == true)
     }
 
     @Test("A peer port that other machines can reach needs a key or --insecure")
@@ -188,7 +202,7 @@ struct ServeCommandTests {
     @Test("--accept-loss is for one start with a directory: no variable or file can set it")
     func acceptLoss() throws {
         #expect(try parse(["--data", "d", "--accept-loss"]).acceptsLoss)
-        #expect(refusal(["--accept-loss"]) == "--accept-loss applies to a damaged data directory; name it with --data")
+        #expect(refusal(["--accept-loss", "--memory"]) == "--accept-loss applies to a damaged data directory; name it with --data")
         #expect(try parse(["--data", "d"], ["HYPHA_ACCEPT_LOSS": "true"]).acceptsLoss == false)
         #expect(refusal(["--config", "f"], files: ["f": "accept-loss = true"])?.contains("unknown key") == true)
     }
@@ -200,7 +214,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --memory --fresh --accept-loss --safe-mode --cluster --cluster-size --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -267,7 +281,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, memory, safe-mode, cluster, cluster-size, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

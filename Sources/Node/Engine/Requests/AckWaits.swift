@@ -9,6 +9,8 @@ import Gossip
 /// only known after the write.
 package struct AckWaits: Sendable {
     static let maximumWaiters = 4_096
+    /// Beyond this count, the server stops reading from a stream that adds a waiter (`NodeCore.Progress.congested`).
+    package static let congestedCount = 512
     /// The limit on the total size of the responses that wait for acknowledgements.
     package static let maximumBytes = 32 << 20
 
@@ -34,6 +36,28 @@ package struct AckWaits: Sendable {
         case request(RequestID, Reply, bytes: [UInt8])
         /// A `publish` on `/ws`: its `ref` as JSON, if it had one, and the event's id.
         case session(SessionID, ref: [UInt8]?, event: UUID)
+        /// Any other message that confirms the writes of a connection.
+        case confirmation(SessionID, Confirmation)
+
+        var session: SessionID? {
+            switch self {
+            case .request: nil
+            case .session(let session, _, _), .confirmation(let session, _): session
+            }
+        }
+    }
+
+    package struct Confirmation: Sendable {
+        /// How the client learns that its writes have too few copies.
+        package enum Failure: Sendable {
+            /// An error on `/ws`, with the `ref` of the command.
+            case error(ref: [UInt8]?)
+            /// This line and the end of the connection, in a protocol that cannot fail a single message.
+            case disconnection(line: String)
+        }
+
+        let message: [UInt8]
+        let failure: Failure
     }
 
     /// An immutable class, because waiters are moved several times and have many fields to retain.
@@ -157,7 +181,7 @@ package struct AckWaits: Sendable {
 
     /// Forgets the writes of a session that is gone.
     package mutating func remove(_ session: SessionID) {
-        remove { if case .session(session, _, _) = $0.client { true } else { false } }
+        remove { $0.client.session == session }
     }
 
     /// Whether a write in a block of the log is waiting.
@@ -226,7 +250,12 @@ package struct AckWaits: Sendable {
 
     /// Removes and returns the waiters of all sessions.
     mutating func takeSessions() -> [Waiter] {
-        remove { if case .session = $0.client { true } else { false } }
+        remove { $0.client.session != nil }
+    }
+
+    /// Removes and returns the waiters for a peer whose write this node has in full.
+    mutating func takeWaitersForPeer(holdsBlobs: (BlobTicket) -> Bool) -> [Waiter] {
+        remove { $0.goal.level == .peer && $0.blobs.map(holdsBlobs) ?? true }
     }
 
     package mutating func takeAll() -> [Waiter] {

@@ -34,6 +34,9 @@ extension Engine {
 
     // MARK: - Pipelining
 
+    /// The number of writes that wait for their level.
+    package var waitingWrites: Int { acks.count }
+
     /// The number of replies to a connection that wait for their level, or for an earlier reply.
     package func heldReplies(to id: RequestID) -> Int { pipelinedReplies.count(of: id) }
 
@@ -48,7 +51,7 @@ extension Engine {
     /// The size of the responses that wait for their own level or for an earlier response.
     var heldReplyBytes: Int { acks.pool.bytes }
 
-    /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
+    /// Resolves a level against the current roster; nil if it needs no copy. Throws if the level is unreachable or too many
     /// writes are waiting. Call it directly before the write.
     ///
     /// The mode's refusal takes precedence over both. It is not checked otherwise, because a few requests, such as a
@@ -56,14 +59,14 @@ extension Engine {
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
         if !acks.repeats.isEmpty { acks.repeats = [] }
-        let goal = try reachableGoal(of: level)
+        guard let goal = try reachableGoal(of: level) else { return nil }
         if let refusal = acks.pool.refusal(bytes: 1, to: currentRequest.caller.owner) {
             try checkWritable()
             counters.ackRefused += 1
             throw NodeError(
                 .unavailable,
                 "too many writes (\(acks.count)) are waiting for other nodes, so nothing was written: \(refusal); "
-                    + "retry later, at another node, or without an ack level")
+                    + "retry later, at another node, or with ack=local")
         }
         return goal
     }
@@ -74,9 +77,8 @@ extension Engine {
         let goal: AckWaits.Goal
         switch level {
         case .local: return nil
-        case .peer:
-            let needed = min(2, cluster.membership.aliveCount, sizes.members)
-            goal = AckWaits.Goal(level: level, countsDisks: false, needed: max(1, needed))
+        case .standard: return sizes.nodes > 1 ? goalOfPeer : nil
+        case .peer: goal = goalOfPeer
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
         case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
@@ -94,6 +96,14 @@ extension Engine {
             throw .conflict(unreachable(goal, known: known, of: sizes.nodes, size: size))
         }
         return goal
+    }
+
+    /// A suspected peer still counts, so that a late probe does not leave a write with one copy.
+    private var goalOfPeer: AckWaits.Goal {
+        mutating get {
+            let needed = min(2, cluster.membership.presentCount, currentTally().sizes.members)
+            return AckWaits.Goal(level: .peer, countsDisks: false, needed: max(1, needed))
+        }
     }
 
     private func unreachable(_ goal: AckWaits.Goal, known: Int, of members: Int, size: Int) -> String {
@@ -154,6 +164,24 @@ extension Engine {
             for: caller(of: session).owner, &reaction)
     }
 
+    /// Holds back the most recent message to a session until a peer has the writes that it confirms: this node's up to
+    /// `entry`, or without one all that it has applied. The writes are done, so no limit refuses it.
+    package mutating func holdConfirmation(
+        to session: SessionID, of entry: EntryName?, else failure: AckWaits.Confirmation.Failure,
+        _ reaction: inout Reaction
+    ) {
+        guard case .send(session, let range)? = reaction.effects.last else { return }
+        let goal = goalOfPeer
+        guard goal.needed > 1 else { return }
+        var entries = entry == nil ? cluster.log.vector : VersionVector()
+        if let entry { entries.advance(entry.log, to: entry.sequence) }
+        let events = RequiredEvents(isNew: false, repeats: [])
+        guard countCopies(of: entries, events, goal) < goal.needed else { return }
+        reaction.effects.removeLast()
+        let confirmation = AckWaits.Confirmation(message: Array(reaction.bytes[range]), failure: failure)
+        hold(.confirmation(session, confirmation), goal, entries, events, for: currentRequest.caller.owner, &reaction)
+    }
+
     private mutating func countCopies(
         of entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal
     ) -> Int {
@@ -207,8 +235,15 @@ extension Engine {
         let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
         if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version) {
             let tally = currentTally()
-            let reached = acks.takeReached(by: tally, in: cluster.replication) {
+            var reached = acks.takeReached(by: tally, in: cluster.replication) {
                 blobs.holders($0, me: settings.replica) ?? []
+            }
+            // These get the same response as a write that arrives now.
+            if !acks.isEmpty, !isLeaving, goalOfPeer.needed == 1 {
+                let alone = acks.takeWaitersForPeer {
+                    blobs.holders($0, me: settings.replica)?.contains(settings.replica) == true
+                }
+                reached += alone.map { ($0, 1) }
             }
             for (waiter, nodes) in reached {
                 if let ticket = waiter.blobs { blobs.copies.outgoing[ticket] = nil }
@@ -257,6 +292,10 @@ extension Engine {
             reaction.effects.append(.reply(id, reply, body: reply.tokens.range.upperBound..<reaction.bytes.count))
         case .session(let session, let ref, let event):
             sendPublished(session, ref: ref, event, reached, &reaction)
+        case .confirmation(let session, let confirmation):
+            let start = reaction.bytes.count
+            reaction.bytes += confirmation.message
+            reaction.effects.append(.send(session, start..<reaction.bytes.count))
         }
     }
 
@@ -321,6 +360,12 @@ extension Engine {
                 event.write(into: &out)
                 out.append(UInt8(ascii: "\""))
                 NodeError(.ackTimeout, message).appendFields(to: &out)
+            }
+        case .confirmation(let session, let confirmation):
+            switch confirmation.failure {
+            case .error(let ref):
+                send(error: NodeError(.ackTimeout, message).json.encoded(), to: session, ref: ref, &reaction)
+            case .disconnection(let line): reaction.effects.append(.close(session, code: 1_011, reason: line))
             }
         }
     }

@@ -21,6 +21,9 @@ package struct RequestTraits: Sendable {
     package var frees: Bool
     /// The request is refused before its handler runs if the node cannot write.
     package var needsWritable: Bool
+    /// Whether the response hands over what the write has removed. By default it waits for no copy, because a timeout
+    /// would lose those items, and a lost write only returns them.
+    package private(set) var isTake = false
 
     package init(
         _ kind: Kind, isList: Bool = false, needsState: Bool = true, frees: Bool = false, needsWritable: Bool? = nil
@@ -32,11 +35,22 @@ package struct RequestTraits: Sendable {
     /// Whether `kind` is `.write`. Other modules use this because comparing the enum there takes more instructions.
     package var isWrite: Bool { kind == .write }
 
+    /// The level that applies if the client has requested this one. It has no meaning for a read.
+    package func level(for requested: AckLevel) -> AckLevel {
+        guard isWrite else { return .local }
+        return isTake && requested == .standard ? .local : requested
+    }
+
     package static let read = RequestTraits(.read)
     package static let list = RequestTraits(.read, isList: true)
     package static let write = RequestTraits(.write)
     /// A write that deletes or completes something; see `frees`.
     package static let end = RequestTraits(.write, frees: true)
+    package static let take: RequestTraits = {
+        var traits = end
+        traits.isTake = true
+        return traits
+    }()
     package static let status = RequestTraits(.status, needsState: false)
     package static let stream = RequestTraits(.stream)
 }

@@ -11,6 +11,9 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     case memory(Int)
     /// Like `memory(2)`, but this node alone is enough while it sees no live peer. It never blocks one side of a partition.
     case peer
+    /// The level of a request that names none. It is `peer`, except where that could not be reached or would do harm: for
+    /// live events, for a plain take, and at the only node of a cluster.
+    case standard
 
     /// The highest node count that a level may require.
     package static let maximum = 1_024
@@ -53,7 +56,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     package var description: String {
         switch self {
         case .local: "local"
-        case .peer: "peer"
+        case .peer, .standard: "peer"
         case .disks(let count): String(count)
         case .majority: "majority"
         case .memory(let count): "mem:" + String(count)

@@ -44,6 +44,15 @@ package struct Connections: ~Copyable, EngineView {
         reaction.effects.append(.close(session, code: code, reason: reason))
     }
 
+    /// The last entry that this node has written; nil if there is none.
+    package var lastWrite: EntryName? { engine.lastOwnEntry }
+
+    /// Holds back the message that was just sent until a peer has this node's entries up to `entry`, or without one all
+    /// that this node has applied.
+    package mutating func holdConfirmation(
+        to session: SessionID, of entry: EntryName? = nil, else failure: AckWaits.Confirmation.Failure
+    ) { engine.holdConfirmation(to: session, of: entry, else: failure, &reaction) }
+
     // MARK: - Opening and leaving
 
     /// Refuses new streams while the node leaves. `openStream` does so too; this is for a handler that writes first.

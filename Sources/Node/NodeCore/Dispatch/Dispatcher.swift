@@ -240,7 +240,11 @@ struct Dispatcher: Sendable {
         guard engine.sessions[session] != nil else { return }
         guard !isError else { return engine.send(error: decision.body, to: session, ref: ref, &reaction) }
         switch command.signature.reply {
-        case .acknowledgement(let type): if ref != nil { engine.send(type, to: session, ref: ref, &reaction) }
+        case .acknowledgement(let type):
+            guard ref != nil else { return }
+            engine.send(type, to: session, ref: ref, &reaction)
+            guard command.signature.traits.needsWritable else { return }
+            engine.holdConfirmation(to: session, of: nil, else: .error(ref: ref), &reaction)
         case .data(let type):
             engine.send(type, to: session, ref: ref, &reaction) { out in
                 out.append(key: "data")

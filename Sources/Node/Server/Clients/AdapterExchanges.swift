@@ -140,6 +140,7 @@ final class AdapterExchanges: LoopObserver {
         }
         let new = Running(side.server.makeConnectionID(), credential, asking)
         (new.inbox, new.subject, new.bytes) = ((client, reply), subject, bytes)
+        if !reply.isEmpty { new.ack = .standard }
         side.server.retainInput(bytes, for: client)
         running[new.connection] = new
         asking.exchanges += 1

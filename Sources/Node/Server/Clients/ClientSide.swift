@@ -62,6 +62,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     private var companions: [ConnectionID: (exchange: Exchange, identity: Credential.Identity)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
+    /// The streams that are not read until one of their writes is confirmed.
+    private var congested: Set<ConnectionID> = []
     /// The rest of each static file that is being sent. Clients need no credential for these, so they share one copy.
     private var staticFiles: [ConnectionID: ArraySlice<UInt8>] = [:]
     /// The header lines of the response being written.
@@ -103,6 +105,15 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// Passes an input to the core, and executes its effects. The bytes are valid only during the call.
     func feed(_ input: NodeCore.Input, _ bytes: RawSpan) { _ = shell.take(input, bytes) }
+
+    /// Like `feed`, for the input of a stream. Pauses the stream while too many writes wait for copies.
+    func feed(_ input: NodeCore.Input, _ bytes: RawSpan, from connection: ConnectionID) {
+        guard case .congested = shell.take(input, bytes) else { return }
+        congested.insert(connection)
+        server.hold(connection)
+    }
+
+    func isCongested(_ connection: ConnectionID) -> Bool { !congested.isEmpty && congested.contains(connection) }
 
     /// Like `feed`, and returns how far the request has come.
     func feed(request input: NodeCore.Input, _ body: RawSpan) -> NodeCore.Progress { shell.take(input, body) }
@@ -524,7 +535,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         accounts.measure(for: server.account(of: connection)) {
             let command = router.command(for: bytes)
             if command == nil, authenticate(connection, bytes) { return }
-            feed(.sessionText(session, command), bytes)
+            feed(.sessionText(session, command), bytes, from: connection)
         }
     }
 
@@ -569,6 +580,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     func closed(_ connection: ConnectionID, code: UInt16) {
         forwardedSockets[connection] = nil
+        congested.remove(connection)
         if exchanges.has(connection) { return exchanges.end(connection) }
         if nats.has(connection) { return nats.closed(connection) }
         if requestSockets.has(connection) { return requestSockets.closed(connection) }
@@ -594,7 +606,9 @@ final class ClientSide: ClientHandler, LoopObserver {
         switch effect {
         case .reply(let request, let reply, let body): respond(request, reply, bytes, body)
         case .send(let session, let range):
-            server.send(ConnectionID(session.rawValue), .text, bytes.extracting(range))
+            let connection = ConnectionID(session.rawValue)
+            server.send(connection, .text, bytes.extracting(range))
+            if !congested.isEmpty, congested.remove(connection) != nil { server.release(connection) }
         case .message(let session, let number, let range):
             nats.give(ConnectionID(session.rawValue), number, bytes.extracting(range))
         case .stream(let request):

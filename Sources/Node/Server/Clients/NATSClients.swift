@@ -166,11 +166,11 @@ final class NATSClients {
         var (hasStored, withoutEcho) = (false, 0)
         func flush() {
             guard !commands.isEmpty else { return }
-            side.feed(.subjects(.commands(SessionID(connection.rawValue), commands)), bytes)
+            side.feed(.subjects(.commands(SessionID(connection.rawValue), commands)), bytes, from: connection)
             commands.removeAll(keepingCapacity: true)
             (hasStored, withoutEcho) = (false, 0)
         }
-        reading: while used < bytes.byteCount, !side.exchanges.isFull(connection) {
+        reading: while used < bytes.byteCount, !side.exchanges.isFull(connection), !side.isCongested(connection) {
             switch NATSParser.read(bytes, from: used) {
             case .needMore:
                 // A client without `CONNECT` is authenticated before the rest of a long payload is read.

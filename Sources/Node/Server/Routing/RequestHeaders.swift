@@ -71,7 +71,7 @@ extension HTTPRequestHead {
         case .get, .head, .options, .other: return .local
         }
         if let given = range(ofParameter: "ack", bytes) { return try level(given, "?ack=") }
-        return asked ?? .local
+        return asked ?? .standard
     }
 
     /// The last value of a query parameter, percent-decoded.

@@ -65,7 +65,8 @@ package enum Reference {
                 "ack", ackLevel,
                 """
                 How many nodes must have the write before the response is sent: `local`, a number of nodes with a \
-                disk, `majority` of them, `mem:` and a number of nodes, or `peer` for a second node if one is alive.
+                disk, `majority` of them, `mem:` and a number of nodes, or `peer` for a second node if one is alive. \
+                The default is `peer`.
                 """)
         ),
         (

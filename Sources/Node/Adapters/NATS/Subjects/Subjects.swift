@@ -34,6 +34,8 @@ package struct Subjects: Service, ~Copyable {
         /// See `InboxOwners.owner`.
         let owner: [UInt8]
         var requests = ReceivedRequests()
+        /// The entry of the client's last stored message, which a `PONG` confirms.
+        var lastStored: EntryName?
         /// Maps the client's subscription numbers to subscription ids.
         var subscriptions: [UInt32: Int32] = [:]
     }
@@ -151,7 +153,12 @@ package struct Subjects: Service, ~Copyable {
             slice = tx.meter.slice(steps: Self.maximumDeliveriesPerInput)
             // A flush or a drain must come after the client's earlier messages, even if their delivery was postponed.
             if case .publish(_, _, _, _, true)? = commands.first {} else { deliverPendingEvents(within: slice, &tx) }
-            for command in commands { perform(command, of: sender, bytes, &tx) }
+            var written = tx.clients.lastWrite
+            for command in commands {
+                if case .ping = command { noteStored(by: session, since: &written, tx) }
+                perform(command, of: sender, bytes, &tx)
+            }
+            noteStored(by: session, since: &written, tx)
         }
         announceInterests(&tx)
         if isLameDuck { awaitMovingClients(&tx) }
@@ -204,6 +211,20 @@ package struct Subjects: Service, ~Copyable {
         tx.clients.send(frame, to: session)
     }
 
+    private mutating func noteStored(by session: SessionID, since written: inout EntryName?, _ tx: borrowing Transaction) {
+        guard tx.clients.lastWrite != written else { return }
+        written = tx.clients.lastWrite
+        clients[session]?.lastStored = written
+    }
+
+    /// Responds to a `PING`, with which a client flushes its messages, once a peer has them.
+    private func confirmMessages(of session: SessionID, _ tx: inout Transaction) {
+        say("PONG", to: session, &tx)
+        guard let entry = clients[session]?.lastStored else { return }
+        // Clients reconnect after this error.
+        tx.clients.holdConfirmation(to: session, of: entry, else: .disconnection(line: "-ERR 'Stale Connection'\r\n"))
+    }
+
     private static let invalidSubject = NodeError(.invalidRequest, "Invalid Subject")
     private static let tooManySubscriptions = NodeError(.invalidRequest, "maximum subscriptions exceeded")
     static let invalidPublishSubject = NodeError(.invalidRequest, "Invalid Publish Subject")
@@ -231,7 +252,7 @@ package struct Subjects: Service, ~Copyable {
             say(Self.line(for: error, action, bytes.extracting(subject).string), to: session, &tx)
         }
         switch command {
-        case .ping: return say("PONG", to: session, &tx)
+        case .ping: return confirmMessages(of: session, &tx)
         case .acknowledge: break
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {

@@ -21,7 +21,7 @@ enum LiveEventRule: Equatable, Sendable {
     /// The request has an acknowledgement level, which no live event can reach.
     case refusedForAck(AckLevel)
 
-    init(ack level: AckLevel) { self = level == .local ? .allowed : .refusedForAck(level) }
+    init(ack level: AckLevel) { self = level == .local || level == .standard ? .allowed : .refusedForAck(level) }
 
     func check(_ topic: @autoclosure () -> String) throws(NodeError) {
         switch self {

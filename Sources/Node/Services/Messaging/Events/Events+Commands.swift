@@ -48,7 +48,7 @@ extension Events {
     ]
 
     private static func ackLevel(_ value: JSONScanner.Value?, _ message: RawSpan) throws(NodeError) -> AckLevel {
-        guard let value else { return .local }
+        guard let value else { return .standard }
         let text =
             value.kind == .string
             ? JSONText.text(value, message) : Name(bytes: message.extracting(value.range).array).text

@@ -31,7 +31,7 @@ extension Mailboxes {
                 response holds at most 8 MiB. With `wait_ms`, a request to an empty mailbox waits until a message \
                 arrives or the time is up.
                 """,
-            tag: tag, needs: owner, traits: .end,
+            tag: tag, needs: owner, traits: .take,
             statuses: [
                 200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
             ], audit: .exempt(.delivery),

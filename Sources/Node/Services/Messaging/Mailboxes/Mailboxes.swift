@@ -96,6 +96,7 @@ package struct Mailboxes: Service, ~Copyable {
         guard let id = EventView(event.span.bytes)?.id, let session = tx.call.session else { return .sent }
         let ref = tx.call.ref
         tx.clients.send("sent", to: session, ref: ref) { $0.append(member: "id", canonical: Array(id.text.utf8)) }
+        tx.clients.holdConfirmation(to: session, else: .error(ref: ref))
         return .sent
     }
 

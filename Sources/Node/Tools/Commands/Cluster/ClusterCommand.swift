@@ -12,6 +12,8 @@ package struct ClusterCommand: Command {
     var natsPort = 0
     var profile = "fast"
     var data = ""
+    var isInMemory = false
+    var startsAfresh = false
     /// The arguments after `--`, which are passed to each `hypha serve`.
     package var serveArguments: [String] = []
 
@@ -24,11 +26,14 @@ package struct ClusterCommand: Command {
             `ready:` and their URLs is printed to standard output. In a terminal, press keys to freeze or kill a node,
             partition the cluster or start a demo. Arguments after -- are passed to every node; see hypha serve
             --help.
+            The cluster keeps its data in a directory below $XDG_STATE_HOME/hypha, which depends on the working folder,
+            --gossip-port and --nodes.
             """,
         tail: " [-- flags of serve]",
         examples: [
             ("cluster", "three nodes, with HTTP ports 5000-5002 and gossip ports 7946-7948"),
             ("cluster --nodes 5 --http-port 6000", "five nodes on other ports"),
+            ("cluster --fresh", "delete the data of earlier runs first"),
             ("cluster --data data", "store data in data/node-1, data/node-2, …"),
             ("cluster -- --log-level debug --decay 0.9", "pass flags to every node"),
         ])
@@ -49,12 +54,17 @@ package struct ClusterCommand: Command {
                 "profile", "lan|fast", \.profile, "The timing of failure detection", default: "fast",
                 Read.choice([("lan", "lan"), ("fast", "fast")])),
             .value(
-                "data", "DIR", \.data, "Store data in DIR/node-1, DIR/node-2 and so on", default: "in memory",
-                Read.text),
+                "data", "DIR", \.data, "Store data in DIR/node-1, DIR/node-2 and so on",
+                default: "below $XDG_STATE_HOME/hypha", Read.text),
+            .toggle("memory", \.isInMemory, "Keep the data only in memory, and lose it at the exit"),
+            .toggle("fresh", \.startsAfresh, "Delete the default data directory first", variable: false),
         ]
     }
 
     package func check() throws(UsageError) {
+        if let conflict = StateDirectory.conflict(data: data, isInMemory: isInMemory, startsAfresh: startsAfresh) {
+            throw Self.usageError(conflict)
+        }
         let ports = [("http-port", httpPort), ("gossip-port", gossipPort), ("nats-port", natsPort)].filter { $0.1 > 0 }
         for (flag, port) in ports where port + nodes - 1 > 65_535 {
             throw Self.usageError(
@@ -87,6 +97,7 @@ package struct ClusterCommand: Command {
         ]
         if natsPort > 0 { list += ["--nats", "127.0.0.1:\(natsPort + index)"] }
         if !data.isEmpty { list += ["--data", "\(data.hasSuffix("/") ? data : data + "/")\(name(index))"] }
+        if isInMemory { list.append("--memory") }
         let others = (0..<nodes).filter { $0 != index }.map(gossipAddress)
         if !others.isEmpty { list += ["--join", others.joined(separator: ",")] }
         return list + serveArguments
@@ -104,6 +115,11 @@ package struct ClusterCommand: Command {
         if let problem = takenPorts(self) { throw Problem(problem) }
         var options = self
         if natsPort == 0, areDefaultNATSPortsFree(options) { options.natsPort = Self.natsPort }
+        if data.isEmpty, !isInMemory {
+            let directory = try StateDirectory(of: "cluster", gossip: gossipAddress(0), nodes: nodes)
+            if startsAfresh { try directory.delete() }
+            options.data = directory.path
+        }
         var cluster = try LocalCluster(options)
         throw ExitCode(cluster.run())
     }

@@ -155,7 +155,7 @@ struct LocalCluster {
                 if restart?.index == index {
                     announce("\(child.name) restarts in \(Self.restartMs / 1_000) s")
                 } else if others > 0 {
-                    let command = options.arguments(index).filter { $0 != "--obey-stdin" }.joined(separator: " ")
+                    let command = options.arguments(index).filter { $0 != "--obey-stdin" }.map(shellQuoted).joined(separator: " ")
                     announce("start it again with: \(programName) \(command)")
                 }
             case .ending: break
@@ -201,8 +201,10 @@ struct LocalCluster {
         let node = { (index: Int) in urls[index] == "\(NodeURL.local)" ? "" : " --node \(urls[index])" }
         let keys = keyboard.isInForeground ? "\(keyHelp)\n" : ""
         let nats = options.natsPort > 0 ? "\nNATS clients: nats://127.0.0.1:\(options.natsPort)" : ""
+        let data = options.isInMemory ? "only in memory" : options.data
         printOutput(
             """
+            data: \(data)
             watch the cluster in a browser: \(urls[0])/
             ready: \(urls.joined(separator: " "))\(nats)
             \(keys)try, in another terminal:
