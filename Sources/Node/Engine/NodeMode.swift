@@ -150,7 +150,7 @@ extension Engine {
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
         case .diskFull: settings.isDurable && wal?.hasCapacity == false
         case .throttled: settings.isDurable && (isArchiveBehind || wal?.isBehind == true)
-        case .safe: settings.isSafeMode || settings.pausesWork
+        case .safe: settings.isSafeMode || settings.restoredWork != nil
         case .stale: staleness.isStale
         case .copying: if case .copying = admission { true } else { false }
         case .clockInDoubt: !cluster.trustsClock

@@ -73,8 +73,8 @@ package struct NodeSettings: Sendable {
     package var signers: [SignerSource: Set<String>] = [:]
     /// In safe mode, the node serves requests and replicates, but its services make no decisions in the background.
     package var isSafeMode = false
-    /// Set by `hypha data restore --paused`, until all executions and schedules are paused.
-    package var pausesWork = false
+    /// Set by `hypha data restore`, until the node has dealt with the unfinished work of the backup.
+    package var restoredWork: RestoredWork?
     /// Records which document is being processed, to detect documents that crash the node. Nil if the server has no
     /// storage for it.
     package var marker: (any DecisionMarker)?
@@ -137,4 +137,12 @@ package struct NodeSettings: Sendable {
         self.replication = replication
         self.clockWaitMs = clockWaitMs
     }
+}
+
+/// What a restored node does about the unfinished work of its backup.
+package enum RestoredWork: Sendable {
+    /// It founds a new cluster, so no peer can tell it what has run since.
+    case pause
+    /// It pauses the work only if it turns out to have no peers.
+    case pauseIfAlone
 }

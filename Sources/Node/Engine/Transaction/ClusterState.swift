@@ -37,9 +37,9 @@ package struct ClusterState: ~Copyable, EngineView {
 
     package var pubSubAddress: String { engine.pubSubAddress }
 
-    /// Whether the work of a restored backup has yet to be paused. The node decides nothing until `finishPausingWork`.
-    package var pausesWork: Bool { engine.settings.pausesWork }
-    package mutating func finishPausingWork() { engine.settings.pausesWork = false }
+    /// Set while the work of a restored backup has yet to be paused. The node decides nothing until `finishPausingWork`.
+    package var restoredWork: RestoredWork? { engine.settings.restoredWork }
+    package mutating func finishPausingWork() { engine.settings.restoredWork = nil }
 
     /// Whether every node knows a feature, so that it may be used.
     package func has(_ feature: ClusterFeature) -> Bool { engine.cluster.version.active >= feature.version }

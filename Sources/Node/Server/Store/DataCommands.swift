@@ -111,6 +111,7 @@ struct DataRestoreCommand: Command {
     var acceptsLoss = false
     var foundsCluster = false
     var pausesWork = false
+    var resumesWork = false
     var options = DirectoryCopy.Options()
 
     static let page = HelpPage(
@@ -118,18 +119,20 @@ struct DataRestoreCommand: Command {
         detail: """
             A node started on the new directory takes a new id, and serves once it has the newer data of its peers. If all
             nodes are lost, restore one with --new-cluster, and let the others join it. The backup is not changed.
+            A node without such peers pauses all unfinished work of the backup, until you run hypha data resume.
             """,
         examples: [
             ("data restore backups/monday data/node-1", "then: hypha serve --data data/node-1"),
             ("data restore --new-cluster backups/monday data/node-1", "after the loss of all nodes"),
-            ("data restore --new-cluster --paused backups/monday data/node-1", "and repeat no step yet"),
+            ("data restore --new-cluster --resume backups/monday data/node-1", "and continue its work at once"),
             ("data restore --accept-loss backups/monday data/node-1", "even if the backup is damaged"),
         ])
     static var flags: [Flag<Self>] {
         [
             .toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false),
             .toggle("new-cluster", \.foundsCluster, "Make the node the only voter of a new cluster", variable: false),
-            .toggle("paused", \.pausesWork, "With --new-cluster: pause all executions and schedules", variable: false),
+            .toggle("paused", \.pausesWork, "With --new-cluster: pause the work, as by default", variable: false),
+            .toggle("resume", \.resumesWork, "With --new-cluster: continue the work, and maybe repeat it", variable: false),
             .toggle("replace", \.options.replaces, "Move the contents of DIR to DIR/replaced-N first", variable: false),
             .value(
                 "key-file", "FILE", \.options.keyFile, "Give the node this saved copy of the file `keys`",
@@ -151,10 +154,12 @@ struct DataRestoreCommand: Command {
             throw Self.usageError(
                 "--discard-unreadable loses messages; pass the keys with --key-file, or add --accept-loss")
         }
-        guard foundsCluster || !pausesWork else {
-            throw Self.usageError("--paused needs --new-cluster; a node that joins a running cluster repeats no work")
+        guard !pausesWork || !resumesWork else { throw Self.usageError("--paused and --resume exclude each other") }
+        guard foundsCluster || !pausesWork && !resumesWork else {
+            throw Self.usageError(
+                "--paused and --resume need --new-cluster; a node that joins a running cluster repeats no work")
         }
-        let purpose: LockMark.State = pausesWork ? .foundPaused : foundsCluster ? .found : .renew
+        let purpose: LockMark.State = !foundsCluster ? .renew : resumesWork ? .found : .foundPaused
         let report = try DirectoryCopy.make(of: source, at: directory, as: purpose, acceptsLoss: acceptsLoss, options)
         report.warnIfPartial(source)
         for damage in report.allDamage { printError("\(options.discardsUnreadable ? "lost" : "damaged"): \(damage)") }
@@ -162,7 +167,7 @@ struct DataRestoreCommand: Command {
             """
             restored \(source) to \(directory): \(report.size)
             a node started on it \(foundsCluster ? "founds a new cluster" : "takes a new id"): \(programName) serve --data \(shellQuoted(directory))
-            \(report.keyNote)
+            \(purpose == .foundPaused ? "its unfinished work waits until you run: \(programName) data resume\n" : "")\(report.keyNote)
             """)
     }
 }

@@ -205,7 +205,7 @@ enum DirectoryCopy {
         }
         var words = [programName, "data", "restore", "--accept-loss"]
         if purpose == .found || purpose == .foundPaused { words.append("--new-cluster") }
-        if purpose == .foundPaused { words.append("--paused") }
+        if purpose == .found { words.append("--resume") }
         if options.replaces { words.append("--replace") }
         if !options.keyFile.isEmpty { words += ["--key-file", shellQuoted(options.keyFile)] }
         words += [shellQuoted(source), shellQuoted(target)]

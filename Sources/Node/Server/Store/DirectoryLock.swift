@@ -24,7 +24,7 @@ final class DirectoryLock {
         }
     }
 
-    var pausesWork: Bool { mark.state == .foundPaused }
+    var restoredWork: RestoredWork? { mark.state == .foundPaused ? .pause : mark.state == .renew ? .pauseIfAlone : nil }
 
     var requiredVersion: UInt8 { mark.format }
 

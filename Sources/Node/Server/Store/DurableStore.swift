@@ -40,7 +40,7 @@ final class DurableStore {
         let writer = DiskWriter(
             SystemFiles(directory: lock.directory, spare: reserve), directory: lock.path, room: room, clock: clock)
         var settings = settings
-        settings.pausesWork = lock.pausesWork
+        settings.restoredWork = lock.restoredWork
         if let newest = reader.newestSegment { try writer.resync(newest) }
         var opening = Engine.Opening(freshReplica: settings.replica)
         opening.source = lock.source

@@ -196,7 +196,8 @@ extension Mailboxes {
     /// taken messages would be lost.
     private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
         guard input.waitMs > 0 else { return false }
-        return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), of: agent, input.type, tx).isEmpty
+        let (waiting, pause) = (index.waiting(for: agent, tx), RestorePause(tx))
+        return tx.call.isClosing || Self.inOrder(waiting, of: agent, input.type, tx).allSatisfy { pause.holds($0.time) }
     }
 
     private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
@@ -253,7 +254,8 @@ extension Mailboxes {
         }
         let excess = Self.excess(waiting, of: agent, tx).filter(isFree)
         var (chosen, bytes) = ([Mailbox.Entry](), 0)
-        for entry in Self.inOrder(waiting, of: agent, type, tx) where isFree(entry) {
+        let pause = RestorePause(tx)
+        for entry in Self.inOrder(waiting, of: agent, type, tx) where isFree(entry) && !pause.holds(entry.time) {
             let name = tx.events.name(ofEntryAt: entry.position)
             guard name.sequence > dropped[name.log] else { continue }
             bytes += tx.events.byteCount(at: entry.position)

@@ -186,11 +186,12 @@ package struct Mailboxes: Service, ~Copyable {
     package var followedEvents: EventKinds { .message }
 
     package static let interests = Interests(
-        documents: [.mailbox, .agent], occurrences: [.sessions, .requests, .history])
+        documents: [.mailbox, .agent, .restore], occurrences: [.sessions, .requests, .history])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         index.apply(change, tx)
         retired.apply(change, tx)
+        if case .document(.restore, _) = change { tx.wake(Self.arrival(for: MailboxIndex.broadcastName)) }
         guard case .event(let event) = change else { return }
         let receiver = tx.events.read(at: event.position, for: .node) { $0.extracting(event.view.address).array }
         if let receiver { tx.wake(Self.arrival(for: Name(bytes: receiver))) }

@@ -192,6 +192,7 @@ extension Queues {
     }
 
     private mutating func handOut(_ name: String, _ tx: inout Transaction) {
+        guard !RestorePause(tx).holds(document: Self.document(name), tx) else { return }
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ entry: EntryKey, _ position: Int?) -> Bool {
             if let position, !tx.events.holds(position) || !tx.events.index.isCanonicalOrStandIn(position) {

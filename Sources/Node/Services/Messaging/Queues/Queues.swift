@@ -155,7 +155,7 @@ package struct Queues: Service, ~Copyable {
     // MARK: - Following
 
     package static let interests = Interests(
-        documents: [.group, .quarantine, .access], occurrences: [.sessions, .output, .history], frames: [.groups])
+        documents: [.group, .quarantine, .access, .restore], occurrences: [.sessions, .output, .history], frames: [.groups])
 
     /// Groups depend on the set of logs, and their deliveries wait for entries of any kind.
     package var followsEverything: Bool { !groups.isEmpty }
@@ -164,6 +164,7 @@ package struct Queues: Service, ~Copyable {
         switch change {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
+        case .document(.restore, _): for name in groups.keys.sorted() { touch(name) }
         case .document(.access, _): if authors.note(change) { recheckSponsors() }
         case .document: break
         case .event(let event):

@@ -138,6 +138,11 @@ package struct Tasks: Service, ~Copyable {
             return nil
         }
         state.applyDefaults(tx)
+        let pause = RestorePause(tx)
+        if pause.holds(state.created.time) {
+            let execution = try workflows.execution(ofStep: task, tx)?.0
+            state.isPausedByRestore = execution.map { $0.isPausedByRestore || $0.isHeld(by: pause) } ?? true
+        }
         if state.record.isSuspended { state.hasOutcome = hasOutcome(state, tx) }
         return state
     }
@@ -394,7 +399,7 @@ package struct Tasks: Service, ~Copyable {
     package var followedEvents: EventKinds { followedUntil == nil && deliveries.isEmpty ? [] : .bus }
 
     package static let interests = Interests(
-        documents: [.agent, .capability, .reputation, .task, .permit, .prompt] + Attachments.workKinds,
+        documents: [.agent, .capability, .reputation, .task, .permit, .prompt, .restore] + Attachments.workKinds,
         occurrences: [.sessions, .requests, .history, .blobs])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
@@ -414,7 +419,7 @@ package struct Tasks: Service, ~Copyable {
         case .document(.permit, let id):
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
             board.workers.noteSlotsChanged()
-        case .document(.prompt, _): documents.recheckLive()
+        case .document(.prompt, _), .document(.restore, _): documents.recheckLive()
         case .everything:
             board.forgetPostedTasks()
             for agent in board.workers.agents { board.workers.noteChange(of: agent, tx) }

@@ -9,6 +9,7 @@ extension Workflows {
         ExportRule(.schedule) { document, options, tx in
             try tx.with(Self.self) { try $0.decide(schedule: document, options, $1) }
         }.preparing { try Ownership.all(.schedule, in: $0.stored).isEmpty ? [] : [Ownership.fixingStamps(in: $0)] },
+        .omitted(.restore, "an import restores no unfinished work"),
         .omitted(.scheduleHistory, "an imported schedule has not run yet"),
         ExportRule(.execution) { document, _, tx in try tx.with(Self.self) { try $0.decide(execution: document, $1) } }
             .with {

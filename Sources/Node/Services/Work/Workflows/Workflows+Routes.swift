@@ -6,7 +6,7 @@ import ServiceKit
 extension Workflows {
     package static let routes =
         definitionRoutes + executionRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
-        + activityRoutes + deletionRoutes + resumeRoutes
+        + activityRoutes + deletionRoutes + resumeRoutes + restoreRoutes
 
     package static let tag = Tag("Workflows")
     static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)

@@ -30,7 +30,7 @@ package struct Workflows: Service, ~Copyable {
         reports: [
             Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
-        ], limits: limits, workKinds: [.execution], movingKinds: [.execution])
+        ], limits: limits, workKinds: [.execution], movingKinds: [.execution], managementKinds: [.restore])
 
     package static let executionTopic = "hypha.executions."
     package static let logTopic = LogLine.topic
@@ -597,7 +597,7 @@ package struct Workflows: Service, ~Copyable {
     }
 
     package static let interests = Interests(
-        documents: [.workflow, .execution, .task, .permit, .quarantine, .access], occurrences: [.history, .blobs])
+        documents: [.workflow, .execution, .task, .permit, .quarantine, .access, .restore], occurrences: [.history, .blobs])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         successors.note(change)
@@ -642,8 +642,17 @@ package struct Workflows: Service, ~Copyable {
         case .document(.task, let task): reviewCaller(posted: task)
         case .document(.permit, let id): followPermit(id)
         case .document(.quarantine, _): cache.widenChanges()
+        case .document(.restore, _): recheckRestoredWork(tx)
         case .document: break
         }
+    }
+
+    /// Paused work is not among the live documents.
+    private mutating func recheckRestoredWork(_ tx: borrowing Transaction) {
+        guard RestorePause(tx).hasEnded else { return }
+        cache.widenChanges()
+        for id in index.all.newest(.max, before: nil, where: { !$1.status.isFinal }) { documents.recheck(id) }
+        for name in tx.keys(of: .schedule) { schedules.recheck(name) }
     }
 
     private mutating func recheckRights() {
@@ -673,7 +682,7 @@ package struct Workflows: Service, ~Copyable {
             if !service.documents.isIdle { executionReconciler.run(&service, &tx) }
             service.archivedWaits.advance(&tx)
         },
-        .record { service, tx in if tx.cluster.pausesWork { service.pauseRestoredWork(&tx) } },
+        .record { service, tx in if tx.cluster.restoredWork != nil { service.pauseRestoredWork(&tx) } },
         DetailMover.work(mover: { $1(&$0.mover) }) { service, key, tx in try service.summary(toMove: key, tx)?.json },
         .index(wake: { $0.nextSweep }) { $0.sweep($1) },
     ]

@@ -99,6 +99,11 @@ extension Tasks {
         let (state, absentUntilMs) = (decider.state, absent.removeValue(forKey: decider.id))
         if state.offer?.isDispatched == true, try acceptResponse(&decider, &tx) { return nil }
         guard !state.status.isFinal else { return nil }
+        // A worker that connects again would be given its claim, and begin work that it may have finished since.
+        if state.isPausedByRestore, state.claimed != nil {
+            try apply(.lost, to: &decider, &tx)
+            return nil
+        }
         try Self.occupySlot(for: state, &tx)
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)

@@ -124,6 +124,7 @@ struct TaskDecider: Sendable {
                 .paused, "task \(id.shown) has paused on a bug; deploy another version, or resume its execution")
         }
         try checkBids(agent)
+        guard !state.isPausedByRestore else { throw .conflict("task \(id.shown) cannot start: \(RestorePause.reason)") }
         guard state.isAvailable else {
             throw .conflict(
                 "task \(id.shown) cannot start now: it is suspended, or its execution is paused, is ending or has reached max_parallel"

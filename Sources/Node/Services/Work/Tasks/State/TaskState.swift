@@ -34,6 +34,8 @@ struct TaskState: Equatable, Sendable {
     var hasOutcome = false
     /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
     var awaitsAbsentCallee = false
+    /// Whether it waits for the end of a `RestorePause`. `Tasks.find` sets it.
+    var isPausedByRestore = false
 
     init(
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
@@ -182,7 +184,9 @@ struct TaskState: Equatable, Sendable {
     /// The agent that does it, or did it last; nil while it is open.
     var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
     /// Whether the next agent may claim it now.
-    var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended }
+    var isAvailable: Bool {
+        status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended && !isPausedByRestore
+    }
 
     var status: Status {
         guard !record.isCompleted else { return .completed }

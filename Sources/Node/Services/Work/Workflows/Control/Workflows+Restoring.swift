@@ -4,40 +4,73 @@ import Gossip
 import JSON
 import ServiceKit
 
-/// Pauses the work of a backup, whose steps may have run since it was taken (docs/operations/backup.md).
+/// Begins and ends the `RestorePause`, and applies it to executions.
 ///
-/// These are the ordinary pauses of a manager, so peers and later starts need to know nothing about the restore.
+/// An execution gets the ordinary pause of a manager, so that an operator can list it, and resume or cancel it by itself.
+/// One that is being undone takes no pause, and only waits.
 extension Workflows {
+    static let restoreRoutes: [Route<Self>] = [
+        Route(
+            .post, "/api/restore/resume", "Resume the work that a restore has paused",
+            about: "Executions, tasks, schedules, queue groups and mailboxes continue. It is safe to repeat.", tag: tag,
+            needs: [.manage("restore")], traits: .end, audit: .byHandler(["restore.resumed"])
+        ) { (_, _: NoInput, tx) -> Response<RestoreEnd> in
+            let stamp = try RestorePause(tx).end(&tx)
+            if stamp != nil { tx.audit("restore.resumed", [:] as JSONValue) }
+            return .ok(RestoreEnd(wasPaused: stamp != nil), stamp: stamp)
+        }
+    ]
+
+    private struct RestoreEnd: JSONView {
+        let wasPaused: Bool
+
+        static let fields: [JSONField<Self>] = [.computed("resumed", \.wasPaused, .bool, "False if nothing was paused.")]
+    }
+
     /// Pauses everything in one pass, so that the pauses are in the node's first commit, before any client or peer is served.
     mutating func pauseRestoredWork(_ tx: inout Transaction) {
+        guard tx.cluster.restoredWork == .pause || tx.cluster.isOnlyMember else {
+            return tx.cluster.finishPausingWork()
+        }
+        do throws(NodeError) { try RestorePause.begin(&tx) } catch {
+            return tx.report(error, while: "pausing the restored work")
+        }
         var (executions, schedules) = (0, 0)
         for id in tx.keys(of: .execution).sorted() where !tx.cluster.isQuarantined(.execution, id) {
             tx.meter.beginUnit()
-            do throws(NodeError) { if try pause(restored: id, &tx) { executions += 1 } } catch {
+            do throws(NodeError) {
+                if let known = try findUnlessMoved(id, tx), try Self.followRestore(known, &tx) { executions += 1 }
+            } catch {
                 tx.log(.error, "cannot pause the restored execution \(id.shown): \(error.message)")
             }
         }
         for name in tx.keys(of: .schedule).sorted() {
             tx.meter.beginUnit()
-            do throws(NodeError) { if try Self.pause(restoredSchedule: name, &tx) { schedules += 1 } } catch {
+            do throws(NodeError) { if try Self.followRestore(schedule: name, &tx) { schedules += 1 } } catch {
                 tx.log(.error, "cannot pause the restored schedule \(name.shown): \(error.message)")
             }
         }
         tx.cluster.finishPausingWork()
         tx.log(
             .warning,
-            "paused \(executions) executions and \(schedules) schedules of the backup; continue them with "
-                + "`hypha execution resume --workflow NAME` and POST /api/schedules/NAME/resume")
+            "paused \(executions) executions and \(schedules) schedules of the backup, and all its tasks, queue groups "
+                + "and direct messages; cancel what has run since, and continue the rest with `hypha data resume`")
     }
 
-    /// Returns false for an execution that has ended, is being undone, or was paused by a client.
-    private mutating func pause(restored id: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard let known = try findUnlessMoved(id, tx), known.end == nil, known.cancellation == nil,
-            !known.isPausedOnRequest
-        else { return false }
-        let wish = ExecutionWish(
-            state: .paused, by: ExecutionWish.restore, pause: .byManager, incarnation: known.incarnation)
-        _ = try ExecutionField.wish.put(wish.encoded(), of: id, &tx)
+    /// Pauses or resumes an execution if the `RestorePause` calls for it. Returns whether it has written.
+    static func followRestore(_ execution: Execution, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        let pause = RestorePause(tx)
+        let wish: ExecutionWish
+        if execution.isHeld(by: pause), execution.cancellation == nil, !execution.isPausedOnRequest {
+            wish = ExecutionWish(
+                state: .paused, by: ExecutionWish.restore, pause: .byManager, incarnation: execution.incarnation)
+        } else if pause.hasEnded, execution.isPausedByRestore {
+            wish = ExecutionWish(
+                state: .running, by: ExecutionWish.restore, pause: .off, incarnation: execution.incarnation)
+        } else {
+            return false
+        }
+        _ = try ExecutionField.wish.put(wish.encoded(), of: execution.id, &tx)
         return true
     }
 
@@ -60,4 +93,9 @@ extension ExecutionWish {
 
 extension Execution {
     var isPausedByRestore: Bool { isPausedOnRequest && latestWish?.by == ExecutionWish.restore }
+
+    /// Whether it is unfinished work of the backup, which nobody has paused, resumed or cancelled since the restore.
+    func isHeld(by pause: RestorePause) -> Bool {
+        pause.holds(created.time) && end == nil && pause.holds(latestWish?.stamp.time ?? 0)
+    }
 }

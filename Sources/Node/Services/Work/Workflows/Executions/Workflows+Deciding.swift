@@ -144,6 +144,8 @@ extension Workflows {
         if let reportMs, execution.unreportedOverruled.contains(where: { $0.isStart }) {
             return NextCheck(atMs: reportMs, isLive: true)
         }
+        if try Self.followRestore(execution, &tx) { return .unchanged }
+        if execution.isHeld(by: RestorePause(tx)) { return NextCheck(atMs: nil, isLive: true) }
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }

@@ -135,6 +135,10 @@ extension Workflows {
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
             let workflow = try ScheduleHold.workflow(of: request.name, tx) ?? old.workflow
             let pause = try old.pause.changed(toPaused: isPaused, "schedule \(request.name.shown)", for: workflow, tx)
+            // From now on, the caller decides about it.
+            if try pausedByRestore[request.name].value(of: RestorePause.key, tx) != nil {
+                try tx.put(RestorePause.document, [pausedByRestore[request.name].unset])
+            }
             let stamp = old.pause == pause ? nil : try set(pause, of: request.name, old, for: workflow, &tx)
             return .ok(try service.view(of: schedule(request.name, tx), named: request.name, tx), stamp: stamp)
         }
@@ -148,10 +152,23 @@ extension Workflows {
             name, from: old, pause == .off ? .resumed : .paused, [old.owner[paused].set(pause)] + hold, &tx)
     }
 
-    /// Returns false if the schedule was paused already.
-    static func pause(restoredSchedule name: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
-        guard let old = try findSchedule(name, tx), old.pause == .off else { return false }
+    /// The schedules that `hypha data resume` continues.
+    private static let pausedByRestore = Table(.restore, "schedule", .bool)
+
+    /// Pauses or resumes a schedule if the `RestorePause` calls for it. Returns whether it has done so.
+    static func followRestore(schedule name: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        let (pause, mark) = (RestorePause(tx), pausedByRestore[name])
+        guard pause.isActive || pause.hasEnded, let old = try findSchedule(name, tx) else { return false }
+        if pause.hasEnded {
+            guard try mark.value(of: RestorePause.key, tx) != nil else { return false }
+            try tx.put(RestorePause.document, [mark.unset])
+            if old.pause == .byManager { _ = try set(.off, of: name, old, for: old.workflow, &tx) }
+            return true
+        }
+        let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
+        guard old.pause == .off, fields.allSatisfy({ pause.holds($0.stamp.time) }) else { return false }
         _ = try set(.byManager, of: name, old, for: old.workflow, &tx)
+        try tx.put(RestorePause.document, [mark.set(true)])
         return true
     }
 
@@ -318,8 +335,10 @@ extension Workflows {
     {
         let document = DocumentKind.schedule.name(name)
         guard let schedule = try Self.findSchedule(name, tx) else { return collectSchedule(name, &tx) }
+        if tx.coordinates(document), try Self.followRestore(schedule: name, &tx) { return .onChange }
         guard schedule.stopped == nil, !schedule.isPaused else {
-            return .onChange
+            // Another coordinator may have to end the pause of a restore.
+            return NextCheck(atMs: nil, isLive: try Self.pausedByRestore[name].value(of: RestorePause.key, tx) != nil)
         }
         guard tx.coordinates(document) else { return NextCheck(atMs: nil, isLive: true) }
         do throws(NodeError) {
