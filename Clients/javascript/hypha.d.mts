@@ -152,8 +152,8 @@ export class Client {
   postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
   /** Returns a task when it has ended or its agent has a `question`. After a `TimeoutError`, the task continues. */
   waitForTask<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<TaskInfo<Out>>;
-  /** Answers the oldest pending question of a task's agent, or the one named `step`. With an approval's `question_digest`, only that question. */
-  answer(id: string, answer: {}, options?: { step?: string; questionDigest?: string }): Promise<void>;
+  /** Answers the question that a task has shown. With only an id, it fails with 409 if the answer could be meant for an earlier question: pass an approval's `step` and `question_digest`. */
+  answer(task: string | { id: string; question_step?: string; question_digest?: string }, answer: {}, options?: { step?: string; questionDigest?: string }): Promise<void>;
   /** Sends a message that is kept until the recipient's `receive` takes it. Messages with the same `id` count as one. */
   sendMessage(recipient: { execution: string } | { task: string }, data: unknown, options?: { topic?: string; id?: string }): Promise<void>;
   /** Cancels a task, and interrupts its agent. */
@@ -711,6 +711,7 @@ export interface TaskInfo<Out = unknown> {
   /** The agent's oldest pending question, or null. */
   question: unknown;
   question_step?: string;
+  question_digest?: string;
   attempts: { attempt: number; agent_id: string; started_at: string; ended_at: string | null; error: string | null }[];
 }
 

@@ -381,10 +381,13 @@ export class Client {
   }
 
   /** @type {API.Client["answer"]} */
-  async answer(id, answer, options = {}) {
-    const { step, questionDigest: question_digest } = options;
+  async answer(task, answer, options = {}) {
+    /** @type {{ id: string, question_step?: string, question_digest?: string }} */
+    const seen = typeof task === "string" ? { id: task } : task;
+    if (seen === task && !seen.question_step) throw new TypeError(`task ${seen.id} had no question when it was read; use waitForTask()`);
+    const { step = seen.question_step, questionDigest: question_digest = seen.question_digest } = options;
     const body = typeof answer === "string" && !isLarge(answer) ? { text: answer } : { data: await this.#blobs.store(answer) };
-    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { ...body, step, question_digest }, { idempotent: step !== undefined });
+    await this.#transport.post(`/api/tasks/${segment(seen.id)}/input`, { ...body, step, question_digest }, { idempotent: step !== undefined });
   }
 
   /** @type {API.Client["sendMessage"]} */

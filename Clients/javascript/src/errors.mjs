@@ -15,6 +15,7 @@ const ADVICE = new Map([
   ["turn_ended", "take another turn with chat.turn() or chat.takeTurn()"],
   ["token_missing", "pass `token` to the client, or set HYPHA_TOKEN as `hypha env` does"],
   ["grant_missing", "ask an operator for a token with this grant; under `hypha run`, declare it in the file's settings"],
+  ["question_unnamed", "pass `answer` the task that has shown the question"],
   ["upgrade_unfinished", "ask an operator to run `hypha upgrade finish`"],
 ]);
 

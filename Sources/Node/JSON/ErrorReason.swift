@@ -15,6 +15,7 @@ package enum ErrorReason: String, CaseIterable, Sendable {
     case turnEnded = "turn_ended"
     case tokenMissing = "token_missing"
     case grantMissing = "grant_missing"
+    case questionUnnamed = "question_unnamed"
     case upgradeUnfinished = "upgrade_unfinished"
     /// The owner of a task or execution has no room for its results. A worker must not wait for that.
     case ownerShareExceeded = "owner_share_exceeded"

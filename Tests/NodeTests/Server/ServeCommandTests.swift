@@ -202,7 +202,9 @@ struct ServeCommandTests {
     @Test("--accept-loss is for one start with a directory: no variable or file can set it")
     func acceptLoss() throws {
         #expect(try parse(["--data", "d", "--accept-loss"]).acceptsLoss)
-        #expect(refusal(["--accept-loss", "--memory"]) == "--accept-loss applies to a damaged data directory; name it with --data")
+        #expect(
+            refusal(["--accept-loss", "--memory"])
+                == "--accept-loss applies to a damaged data directory; name it with --data")
         #expect(try parse(["--data", "d"], ["HYPHA_ACCEPT_LOSS": "true"]).acceptsLoss == false)
         #expect(refusal(["--config", "f"], files: ["f": "accept-loss = true"])?.contains("unknown key") == true)
     }

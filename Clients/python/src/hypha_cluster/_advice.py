@@ -21,6 +21,7 @@ _ADVICE = {
         "`# hypha: scopes=NAME chats=NAME` or `# hypha: can=GRANT`"
     ),
     "token_missing": "pass token= to the client, or set HYPHA_TOKEN as `hypha env` does",
+    "question_unnamed": "pass `answer` the task or the item of `approvals()` that has shown the question",
     "upgrade_unfinished": "an operator has to run `hypha upgrade finish`",
 }
 

@@ -198,13 +198,20 @@ class WorkClient(BaseClient):
             # The end of a step is not among its events, so the polls are short.
             cursor, wait_ms = page["cursor"], 0 if page["more"] else 1000
 
-    async def answer(self, task: str | Approval, answer: Any, *, step: str | None = None) -> None:
-        """Answers a question from `approvals`, or that of a task's agent. `step` chooses among several questions."""
+    async def answer(self, task: str | TaskInfo | Approval, answer: Any, *, step: str | None = None) -> None:
+        """Answers the question that an item of `approvals` or a task has shown.
+
+        With only a task's id, it raises `Conflict` if the answer could be meant for an earlier question.
+        """
         digest = None
         if isinstance(task, Approval):
             if task.kind != "question" or task.task_id is None:
                 raise ValueError(f"{task.step} is an approval; use approve() or reject()")
             step, digest, task = task.step, task.question_digest, task.task_id
+        elif isinstance(task, TaskInfo):
+            if task.question_step is None:
+                raise ValueError(f"task {task.id} had no question when it was read; use wait_for_task()")
+            step, digest, task = task.question_step, task.question_digest, task.id
         body = {"text" if isinstance(answer, str) else "data": answer} | present(step=step, question_digest=digest)
         # Without a step, a repetition could answer the next question.
         await self._transport.send("POST", f"/api/tasks/{segment(task)}/input", body, idempotent=step is not None)

@@ -372,6 +372,8 @@ class TaskInfo(_Model):
     cleanup: Cleanup | None = None
     #: The question that its agent waits on.
     question: Any
+    question_step: str | None = None
+    question_digest: str | None = None
     attempts: list[Attempt]
     conversation_id: str | None = None
     token_usage: TokenUsage | None = None

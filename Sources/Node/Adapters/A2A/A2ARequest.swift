@@ -302,7 +302,15 @@ struct A2ARequest: Sendable {
                 .unsupportedOperation,
                 "the task is \(task.state.rawValue) and is not waiting for input; send the message without taskId")
         }
-        return .ask(.post("/api/tasks/\(task.id)/input", answer)) { response in
+        let named = answer["metadata"]?["question_id"]?.string
+        guard named.map({ $0 == task.lastQuestionID }) ?? task.hasShownQuestion else {
+            return refuse(
+                .invalidParams,
+                "the task has moved on to another question, which this answer may not be meant for; read it with "
+                    + "GetTask, and send the messageId of its status as question_id in the answer's metadata")
+        }
+        let body = SeenQuestion.naming(SeenQuestion(ofTask: task.task), in: answer)
+        return .ask(.post("/api/tasks/\(task.id)/input", body)) { response in
             guard response.isGood else { return refuse(response, conflict: .unsupportedOperation) }
             return proceed(
                 A2ATask(version: version, task: response.body, events: task.events), isStream: isStream, after: cursor)

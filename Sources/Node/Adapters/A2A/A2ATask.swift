@@ -82,6 +82,18 @@ struct A2ATask: Sendable {
         return wanted[0] != .null && events.contains { identity($0["data"]) == wanted }
     }
 
+    /// Whether an A2A client knows no earlier question that it might still answer. The protocol has no field that names
+    /// a question, but the response to an answer shows the next one.
+    var hasShownQuestion: Bool {
+        guard let last = events.lastIndex(where: { $0["type"] == "question" }),
+            let previous = events[..<last].lastIndex(where: { $0["type"] == "question" }),
+            events[previous]["data"]?["question"] != events[last]["data"]?["question"]
+        else { return true }
+        return events[previous..<last].contains {
+            $0["type"] == "answer" && $0["data"]?["metadata"]?[A2AVersion.metadataKey] != nil
+        }
+    }
+
     var lastQuestionID: String? { events.last { $0["type"] == "question" }?["id"]?.string }
 
     /// The result as a message without a task, if the agent has asked for that.

@@ -7,7 +7,7 @@ extension MCP.Client {
     private static let pollMs = 2_000
 
     /// A task as the extension shows it.
-    func shown(_ task: JSONValue, _ result: TaskContent, asked: String? = nil) -> JSONValue {
+    func shown(_ task: JSONValue, _ result: TaskContent) -> JSONValue {
         let question = task["question"].flatMap { $0 == .null ? nil : $0 }
         let status =
             switch task["status"]?.string {
@@ -16,7 +16,9 @@ extension MCP.Client {
             default: question == nil ? "working" : "input_required"
             }
         // The status `failed` is for protocol errors. A failed tool call is completed, and its result has `isError`.
-        let form = question.map { JSONValue.object([(asked ?? "question", Self.form($0.plain))]) }
+        let form = question.map {
+            JSONValue.object([(SeenQuestion(ofTask: task)?.id ?? "question", Self.form($0.plain))])
+        }
         return .members([
             "taskId": task["id"], "status": .string(status), "createdAt": task["created_at"],
             "lastUpdatedAt": task["updated_at"], "ttlMs": .number(Int(keepFinishedMs)),
@@ -28,9 +30,9 @@ extension MCP.Client {
     }
 
     /// The result of a tool call that continues as a task.
-    func handle(of task: JSONValue, type: String, asked: String? = nil) -> ExchangeStep {
+    func handle(of task: JSONValue, type: String) -> ExchangeStep {
         TaskContent.load(task, .result) { content in
-            guard case .object(let members) = shown(task, content, asked: asked) else {
+            guard case .object(let members) = shown(task, content) else {
                 return refuse(-32_603, "the task has no form")
             }
             return .end(request.result(.object([("resultType", .string(type))] + members)))
@@ -38,7 +40,7 @@ extension MCP.Client {
     }
 
     private func find(then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
-        .find(task: taskID, where: { $0["type"]?.string == "question" }) { answer in
+        .find(task: taskID, where: { _ in false }) { answer in
             answer.isGood ? then(answer) : refuse(answer.isAbsent ? -32_602 : -32_603, answer.advice)
         }
     }
@@ -51,12 +53,7 @@ extension MCP.Client {
     }
 
     func showTask() -> ExchangeStep {
-        find { handle(of: $0.body["task"] ?? .null, type: "complete", asked: Self.question(in: $0)) }
-    }
-
-    /// The id of the last question, under which the client sends its answer.
-    private static func question(in answer: APIResponse) -> String? {
-        answer.body["events"]?.elements?.last { $0["type"]?.string == "question" }?["id"]?.string
+        find { handle(of: $0.body["task"] ?? .null, type: "complete") }
     }
 
     func updateTask() -> ExchangeStep { .awaitQuestion(ofTask: taskID, then: answerQuestion) }
@@ -64,13 +61,12 @@ extension MCP.Client {
     @Sendable private func answerQuestion() -> ExchangeStep {
         find { answer in
             let responses = request.params["inputResponses"]
-            let asked = Self.question(in: answer) ?? "question"
+            let question = answer.body["task"].flatMap(SeenQuestion.init(ofTask:))
             // The extension says to ignore a response whose key is not outstanding. `tasks/get` still shows an open question.
-            guard answer.body["task"]?["question"] ?? .null != .null, let given = responses?[asked] else {
-                return result([:])
-            }
+            guard let question, let given = responses?[question.id] else { return result([:]) }
             let text = given["content"]?["answer"]?.plain ?? Self.declined
-            return .ask(.post("/api/tasks/\(taskID)/input", ["text": .string(text)])) { answer in
+            let body = SeenQuestion.naming(question, in: ["text": .string(text)])
+            return .ask(.post("/api/tasks/\(taskID)/input", body)) { answer in
                 answer.isGood ? result([:]) : refuse(-32_602, answer.advice)
             }
         }

@@ -150,15 +150,21 @@ extension MCP.Client {
     private func delegate(_ arguments: Delegate) throws(NodeError) -> ExchangeStep {
         let until = atMs + UInt64(arguments.waitMs)
         // After an elicitation, the client repeats the whole request with the answer.
-        let state = request.params["requestState"]?.string
-        if let id = state ?? arguments.taskID {
+        let state = request.params["requestState"]?.string.flatMap { try? JSONValue(Array($0.utf8)) }
+        if let id = state?["task"]?.string ?? arguments.taskID {
             var answer = arguments.answer
             if state != nil, let given = request.params["inputResponses"]?["answer"] {
                 answer = given["content"]?["answer"]?.plain ?? Self.declined
             }
+            let questionID = state?["question"]?.string ?? arguments.questionID
+            let question = questionID.flatMap(SeenQuestion.init(id:))
+            guard question != nil || questionID == nil else {
+                throw .invalid(field: "question_id", "copy it from the result that has shown the question")
+            }
             @Sendable func resume(_ answer: String?) -> ExchangeStep {
                 guard let answer else { return follow(id, until: until) }
-                return ask(.post("/api/tasks/\(id)/input", ["text": .string(answer)])) { _ in follow(id, until: until) }
+                let body = SeenQuestion.naming(question, in: ["text": .string(answer)])
+                return ask(.post("/api/tasks/\(id)/input", body)) { _ in follow(id, until: until) }
             }
             guard let text = arguments.task else { return resume(answer) }
             // Models often repeat their arguments, which is harmless unless they describe other work.
@@ -241,14 +247,19 @@ extension MCP.Client {
     /// Passes an agent's question to the client's user if the client supports that, and otherwise to the model.
     private func passOn(question content: TaskContent, of task: JSONValue) -> ExchangeStep {
         let (id, by) = (task["id"]?.plain ?? "", task["assigned_to"]?.elements?.first?.string ?? "The agent")
-        let question = Excerpt(content.text, of: .question, id)
+        let (question, questionID) = (Excerpt(content.text, of: .question, id), SeenQuestion(ofTask: task)?.id ?? "")
         guard hasForms, isModern, content.files.isEmpty else {
-            let text = "\(by) asks: \(question.shown)\nCall delegate again with task_id \"\(id)\" and your answer."
-            return succeed(
-                text, TaskProgress(id: id, status: "input_required", question: question), files: content.files)
+            let text =
+                "\(by) asks: \(question.shown)\nCall delegate again with task_id \"\(id)\", question_id \"\(questionID)\" and your answer."
+            let progress = TaskProgress(id: id, status: "input_required", question: question, questionID: questionID)
+            return succeed(text, progress, files: content.files)
         }
+        let state: JSONValue = ["task": .string(id), "question": .string(questionID)]
         return result(
-            ["inputRequests": ["answer": Self.form("\(by) asks: \(content.text)")], "requestState": .string(id)],
+            [
+                "inputRequests": ["answer": Self.form("\(by) asks: \(content.text)")],
+                "requestState": .string(state.plain),
+            ],
             type: "input_required")
     }
 

@@ -54,7 +54,7 @@ struct Overview: ToolArguments {
 
 struct Delegate: ToolArguments {
     var task: String?, agent: String?, skill: String?, waitMs = 25_000, taskID: String?, answer: String?,
-        conversation: String?, forTask: String?
+        questionID: String?, conversation: String?, forTask: String?
     static let fields: [JSONField<Self>] = [
         .text(
             "task", \.task,
@@ -64,6 +64,7 @@ struct Delegate: ToolArguments {
         .wait(\.waitMs, for: "the result"),
         .text("task_id", \.taskID, "Keep waiting for this task instead of creating one."),
         .text("answer", \.answer, "With task_id: the answer to the agent's question."),
+        .text("question_id", \.questionID, "With answer: the question that it is for."),
         .text("conversation_id", \.conversation, "Use the same value for all tasks of one conversation."),
         .text("for_task", \.forTask, "If this is part of a task from take_task: its id. Its poster then also pays."),
     ]

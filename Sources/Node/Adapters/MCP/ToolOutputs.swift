@@ -120,14 +120,18 @@ struct ClusterOverview: ToolOutput {
 
 struct TaskProgress: ToolOutput {
     let id: String, status: String
-    var result: Excerpt?, question: Excerpt?, metadata: JSONValue?
+    var result: Excerpt?, question: Excerpt?, questionID: String?, metadata: JSONValue?
 
     static let fields: [JSONField<Self>] = [
         .computed("task_id", \.id, .text),
         .computed("status", \.status, .oneOf(["working", "input_required", "completed", "failed"])),
         .computed("result", \.result, .optional(.record)).omittingNull,
-        .computed("question", \.question, .optional(.record), "Answer it by calling delegate with task_id and answer.")
-            .omittingNull,
+        .computed(
+            "question", \.question, .optional(.record),
+            "Answer it by calling delegate with task_id, question_id and answer."
+        )
+        .omittingNull,
+        .computed("question_id", \.questionID, .optional(.text)).omittingNull,
         .computed("metadata", \.metadata, .optional(.object)).omittingNull,
     ]
 }

@@ -129,9 +129,11 @@ enum AgentPrompts {
                     streamed += text
                     chunks.append(["type": "response", "data": .string(text)])
                 case "question":
+                    let names = [id, SeenQuestion(ofEvent: event)?.id].compactMap(\.self)
+                    let tokens = names.map { Base64URL.encode(Array($0.utf8)) }
                     let question: JSONValue = [
                         "id": event["id"] ?? "", "prompt": .string(event["data"]?["question"]?.plain ?? ""),
-                        "reply_subject": .string("$HYPHA.answer." + Base64URL.encode(Array(id.utf8))),
+                        "reply_subject": .string("$HYPHA.answer." + tokens.joined(separator: ".")),
                     ]
                     chunks.append(["type": "query", "data": question])
                 default: break
@@ -170,12 +172,14 @@ enum AgentPrompts {
         }
     }
 
-    /// Passes on a client's answer to the agent's question.
-    static func answer(_ request: SubjectCall, to task: String) -> ExchangeStep {
+    /// Passes on a client's answer to the agent's question. The subject ends with the task and the question.
+    static func answer(_ request: SubjectCall, to subject: String) -> ExchangeStep {
         guard request.isText else { return fail(400, NATSAdapter.notText.message, to: request.reply) }
         let parts = parts(of: request)
         let input = JSONValue.members(["text": parts[0].text.map { .string($0) }, "parts": parts.taskFields["parts"]])
-        return .ask(.post("/api/tasks/\(String(base64: task) ?? "")/input", input)) {
+        let names = subject.split(separator: ".").map { String(base64: String($0)) ?? "" }
+        let body = SeenQuestion.naming(names.dropFirst().first.flatMap(SeenQuestion.init(id:)), in: input)
+        return .ask(.post("/api/tasks/\(names.first ?? "")/input", body)) {
             $0.isGood ? .silence : fail($0.status, $0.message, to: request.reply)
         }
     }

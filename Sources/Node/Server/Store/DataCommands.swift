@@ -132,7 +132,8 @@ struct DataRestoreCommand: Command {
             .toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false),
             .toggle("new-cluster", \.foundsCluster, "Make the node the only voter of a new cluster", variable: false),
             .toggle("paused", \.pausesWork, "With --new-cluster: pause the work, as by default", variable: false),
-            .toggle("resume", \.resumesWork, "With --new-cluster: continue the work, and maybe repeat it", variable: false),
+            .toggle(
+                "resume", \.resumesWork, "With --new-cluster: continue the work, and maybe repeat it", variable: false),
             .toggle("replace", \.options.replaces, "Move the contents of DIR to DIR/replaced-N first", variable: false),
             .value(
                 "key-file", "FILE", \.options.keyFile, "Give the node this saved copy of the file `keys`",

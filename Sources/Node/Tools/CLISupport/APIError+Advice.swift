@@ -49,6 +49,7 @@ extension APIError {
         case .tokenMissing:
             "log in with `hypha login URL`, or set HYPHA_TOKEN; on a node's machine, `hypha login URL --data DIR` needs no token"
         case .grantMissing: Self.advice(forGrantIn: cause)
+        case .questionUnnamed: "read it with `hypha approval list`, and answer with its --step and --digest"
         case .upgradeUnfinished: "upgrade all nodes, and run `hypha upgrade finish`"
         case .ownerShareExceeded: "that owner can free space with `hypha task delete` or `hypha execution delete`"
         case .topicIsLive: "use a topic that `hypha retention list` does not show as live"

@@ -70,7 +70,8 @@ package enum Commands {
         KeyFingerprintCommand.self,
     ]
     package static let operations: [any Command.Type] = [
-        DataResumeCommand.self, DataImportCommand.self, UpgradeStatusCommand.self, UpgradeFinishCommand.self, BenchPostCommand.self,
+        DataResumeCommand.self, DataImportCommand.self, UpgradeStatusCommand.self, UpgradeFinishCommand.self,
+        BenchPostCommand.self,
         BenchFanoutCommand.self, BenchExecutionsCommand.self,
     ]
 

@@ -211,7 +211,9 @@ package struct Subjects: Service, ~Copyable {
         tx.clients.send(frame, to: session)
     }
 
-    private mutating func noteStored(by session: SessionID, since written: inout EntryName?, _ tx: borrowing Transaction) {
+    private mutating func noteStored(
+        by session: SessionID, since written: inout EntryName?, _ tx: borrowing Transaction
+    ) {
         guard tx.clients.lastWrite != written else { return }
         written = tx.clients.lastWrite
         clients[session]?.lastStored = written

@@ -155,7 +155,8 @@ package struct Queues: Service, ~Copyable {
     // MARK: - Following
 
     package static let interests = Interests(
-        documents: [.group, .quarantine, .access, .restore], occurrences: [.sessions, .output, .history], frames: [.groups])
+        documents: [.group, .quarantine, .access, .restore], occurrences: [.sessions, .output, .history],
+        frames: [.groups])
 
     /// Groups depend on the set of logs, and their deliveries wait for entries of any kind.
     package var followsEverything: Bool { !groups.isEmpty }

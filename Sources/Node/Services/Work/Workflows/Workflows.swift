@@ -538,6 +538,9 @@ package struct Workflows: Service, ~Copyable {
             guard known.openParts[step] != nil else {
                 throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
+            if answer.questionDigest == nil, question != nil, known.hasAskedAnother(in: part.name) {
+                throw .questionUnnamed("step \(step.shown)")
+            }
             let cluster = ClusterView(&tx, decides: false, isStrict: false)
             try cluster.checkDeadline(known.deadlineMs, of: "execution \(id.shown)")
             try cluster.checkDeadline(known.waitDeadlineMs(step), of: "step \(step.shown)")
@@ -597,7 +600,8 @@ package struct Workflows: Service, ~Copyable {
     }
 
     package static let interests = Interests(
-        documents: [.workflow, .execution, .task, .permit, .quarantine, .access, .restore], occurrences: [.history, .blobs])
+        documents: [.workflow, .execution, .task, .permit, .quarantine, .access, .restore],
+        occurrences: [.history, .blobs])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         successors.note(change)

@@ -155,7 +155,8 @@ struct LocalCluster {
                 if restart?.index == index {
                     announce("\(child.name) restarts in \(Self.restartMs / 1_000) s")
                 } else if others > 0 {
-                    let command = options.arguments(index).filter { $0 != "--obey-stdin" }.map(shellQuoted).joined(separator: " ")
+                    let command = options.arguments(index).filter { $0 != "--obey-stdin" }.map(shellQuoted).joined(
+                        separator: " ")
                     announce("start it again with: \(programName) \(command)")
                 }
             case .ending: break

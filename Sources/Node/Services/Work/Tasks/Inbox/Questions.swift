@@ -17,6 +17,23 @@ struct StoredAnswer: Equatable, Sendable {
     let weight: Int
 }
 
+/// A question as clients name it in their answers.
+struct AskedQuestion: Hashable, Sendable {
+    let step: Name
+    /// It also differs between the restarts of a function, each of which uses the same names.
+    let digest: String
+
+    init(_ entry: JournalEntry, restarts: Int) {
+        (step, digest) = (entry.name, entry.questionDigest + (restarts == 0 ? "" : ".\(restarts)"))
+    }
+
+    init(_ operation: JournalLine.Operation) { self.init(operation.entry, restarts: operation.restarts) }
+
+    func matches(step: Name?, digest: String?) -> Bool {
+        step ?? self.step == self.step && digest ?? self.digest == self.digest
+    }
+}
+
 extension JournalLine {
     /// The key of the answer to a question. It covers the question's text, so after a partition an answer counts for
     /// the winning line only if that has asked the same.
@@ -86,6 +103,18 @@ extension TaskState {
         status.isFinal ? [] : record.pendingQuestions(at: nowMs).filter { cancellation == nil || $0.entry.isShielded }
     }
 
+    /// Whether an answer with this step and digest may have been meant for another question than the pending one.
+    ///
+    /// A question that a new attempt repeats word for word is the same one, unless it had an answer already.
+    func isAmbiguous(step: Name?, digest: String?, for pending: AskedQuestion) -> Bool {
+        // The earlier questions are gone.
+        if digest == nil, record.line.restarts > 0 || sharesID { return true }
+        return record.journal.lines.lazy.flatMap(\.askedQuestions).contains { other in
+            guard other != pending, other.matches(step: step, digest: digest) else { return false }
+            return other.digest != pending.digest || record.answer(to: other.step) != nil
+        }
+    }
+
     /// Whether it is over, or waits for an answer.
     func needsAttention(at nowMs: UInt64) -> Bool { status.isFinal || !pendingQuestions(at: nowMs).isEmpty }
 }
@@ -114,11 +143,19 @@ extension JSONField {
     static func questionDigest(_ path: Path<String?>) -> Self {
         ifSet(
             "question_digest", path, .shortText,
-            "From `GET /api/approvals`. The answer gets 409 if the question has changed since.")
+            "From `GET /api/approvals`. The answer gets 409 if the question has changed since. Without it, an answer "
+                + "gets 409 if it could be meant for an earlier question.")
     }
 }
 
 extension NodeError {
+    static func questionUnnamed(_ subject: String) -> NodeError {
+        .conflict("\(subject) has asked more than one question, and this answer does not say which one it is for")
+            .because(
+                .questionUnnamed,
+                advice: "read the pending one with GET /api/approvals, and send its `step` and `question_digest`")
+    }
+
     static func questionChanged(_ subject: String) -> NodeError {
         .conflict(
             "\(subject) no longer asks the question with this question_digest; read the current one with "

@@ -16,9 +16,12 @@ extension Tasks {
             agent: agent, subject: state.subject, document: state.address.document, created: state.created,
             incarnation: state.incarnation, token: state.highest?.firstToken ?? .lowest, due: tx.now)
         flush(state.id, &tx)
-        try publish(
-            "question", state.id, [("question", question.input ?? .null), ("step", .name(question.name))], like: output,
-            &tx)
+        let asked = AskedQuestion(question, restarts: state.record.line.restarts)
+        let fields: [(key: String, value: JSONValue)] = [
+            ("question", question.input ?? .null), ("step", .name(asked.step)),
+            ("question_digest", .string(asked.digest)),
+        ]
+        try publish("question", state.id, fields, like: output, &tx)
     }
 
     /// Appends the question of an `ask` report, which replaces that of an earlier report.
@@ -65,11 +68,18 @@ extension Tasks {
         let task = input.action.task
         try check([.start, .read], task, tx)
         let state = try state(of: task, tx)
-        let question = state.pendingQuestions(at: tx.nowMs).first { input.step == nil || $0.entry.name == input.step }
-        try checkMaySendInput(to: state, isAnswer: question != nil || input.step != nil, tx)
-        if let digest = input.questionDigest {
-            let asked = question ?? input.step.flatMap { state.record.line.operations[$0] }
-            guard asked?.entry.questionDigest == digest else { throw .questionChanged("task \(task.shown)") }
+        let (step, digest) = (input.step, input.questionDigest)
+        let question = state.pendingQuestions(at: tx.nowMs).first {
+            AskedQuestion($0).matches(step: step, digest: digest)
+        }
+        try checkMaySendInput(to: state, isAnswer: question != nil || step != nil || digest != nil, tx)
+        if let question {
+            guard !state.isAmbiguous(step: step, digest: digest, for: AskedQuestion(question)) else {
+                throw .questionUnnamed("task \(task.shown)")
+            }
+        } else if let digest {
+            let asked = step.flatMap { state.record.line.operations[$0] }.map(AskedQuestion.init)
+            guard asked?.digest == digest else { throw .questionChanged("task \(task.shown)") }
         }
         var fields: [(key: String, value: JSONValue)] = [("task_id", .name(task))]
         if let incarnation = state.incarnation { fields.append(incarnation.eventField) }
@@ -124,7 +134,9 @@ extension Tasks {
     /// it directly, or at a node that did not have the question yet.
     mutating func noteDelivered(input event: JSONValue, of task: Name, _ tx: inout Transaction) throws(NodeError) {
         guard event["subject"]?.string == nil || event["data"]?["step"] == nil, let state = try find(task, tx),
-            let question = state.pendingQuestions(at: tx.nowMs).first(where: { $0.entry.reportToken != nil })
+            let question = state.pendingQuestions(at: tx.nowMs).first(where: { $0.entry.reportToken != nil }),
+            !state.isAmbiguous(
+                step: event["data"]?["step"]?.string.map { Name($0) }, digest: nil, for: AskedQuestion(question))
         else { return }
         try store(answer: event["data"] ?? [:], to: question.entry, in: state, &tx)
     }

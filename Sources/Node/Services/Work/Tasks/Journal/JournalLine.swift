@@ -13,6 +13,8 @@ struct JournalLine: Equatable, Sendable {
         fileprivate(set) var recordedMs: UInt64
         /// The value of `RunHistory.runs` when its latest status was recorded.
         fileprivate(set) var run = 0
+        /// The `restarts` of its line.
+        fileprivate(set) var restarts = 0
 
         /// When a sleep ends or a wait times out, in milliseconds since the Unix epoch.
         var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
@@ -39,6 +41,8 @@ struct JournalLine: Equatable, Sendable {
     private(set) var resetChildren: Set<Name> = []
     /// The `answerKey` of each open question.
     private(set) var answerKeys: [Name: Name] = [:]
+    /// Every question that was asked, also those that were reset since.
+    private(set) var askedQuestions: Set<AskedQuestion> = []
     /// The latest entry of the kind `attempt`, or a restart, which carries its settings.
     private(set) var attempt: JournalEntry?
     private(set) var entryCount = 0, byteCount = 0, weight = 0
@@ -136,6 +140,7 @@ struct JournalLine: Equatable, Sendable {
         if entry.status != known?.entry.status || entry.status == .open { operation.run = history.runs }
         if entry.status != operation.entry.status { operation.recordedMs = atMs }
         operation.entry.update(with: entry)
+        operation.restarts = restarts
         consumed.formUnion(operation.entry.consumed)
         if entry.kind.isWait, entry.status == .open, openWaitNames.insert(entry.name).inserted {
             waits.append(
@@ -146,6 +151,7 @@ struct JournalLine: Equatable, Sendable {
         }
         if entry.kind == .question, entry.status == .open {
             answerKeys[entry.name] = Self.answerKey(for: operation.entry, restarts: restarts)
+            askedQuestions.insert(AskedQuestion(operation))
         }
         operations[entry.name] = operation
     }

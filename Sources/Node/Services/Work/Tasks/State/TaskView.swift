@@ -128,7 +128,7 @@ struct TaskView: JSONView {
         reason = status == .cancelled && !state.record.hasFailed ? "its execution no longer needs it" : ending?.reason
         (failure, cleanup) = (state.failure, state.cleanup)
         question = state.pendingQuestions(at: tx.nowMs).first.map {
-            ($0.entry.name, $0.entry.input, $0.entry.questionDigest)
+            ($0.entry.name, $0.entry.input, AskedQuestion($0).digest)
         }
         decidedBy = tx.cluster.name(of: tx.coordinator(of: state.address.document))
         waitingFor =

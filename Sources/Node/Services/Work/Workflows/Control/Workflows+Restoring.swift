@@ -24,7 +24,9 @@ extension Workflows {
     private struct RestoreEnd: JSONView {
         let wasPaused: Bool
 
-        static let fields: [JSONField<Self>] = [.computed("resumed", \.wasPaused, .bool, "False if nothing was paused.")]
+        static let fields: [JSONField<Self>] = [
+            .computed("resumed", \.wasPaused, .bool, "False if nothing was paused.")
+        ]
     }
 
     /// Pauses everything in one pass, so that the pauses are in the node's first commit, before any client or peer is served.

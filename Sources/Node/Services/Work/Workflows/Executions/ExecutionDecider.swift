@@ -137,6 +137,7 @@ struct ExecutionDecider: Sendable {
         case .approval(let question, _, let withinMs, _):
             waiting.untilMs = withinMs.map { nowMs + $0 } ?? 0
             waiting.question = execution.questions[part.name]
+            waiting.isAskedAgain = execution.hasAskedAnother(in: part.name)
             effects.append(.ask(part, question: question))
         case .pause(let ms): waiting.untilMs = nowMs + ms
         case .event(_, _, let withinMs): waiting.untilMs = withinMs.map { nowMs + $0 } ?? 0

@@ -215,11 +215,14 @@ struct PartDecision: JSONRecord, Equatable {
     var undoError: String?
     /// For an approval: the digest of the question that was asked (`Execution.questions`).
     var question: Basis?
+    /// For an approval: whether it has had another question before.
+    var isAskedAgain = false
     /// The `Rounds.current` of its writer.
     var round = 0
 
     static let fields: [JSONField<Self>] = [
-        .ifSet("undo_error", \.undoError, .text), .required("token", \.token, .record),
+        .flag("asked_again", \.isAskedAgain), .ifSet("undo_error", \.undoError, .text),
+        .required("token", \.token, .record),
         .required("state", \.state, .choice),
         .field("until", \.untilMs, .count).omitting(json: "0"), .field("at", \.atMs, .moment),
         .field("basis", \.basis, .record).omitting(json: #""0""#),

@@ -31,6 +31,15 @@ struct PendingApproval: JSONView {
     ]
 }
 
+extension Execution {
+    /// Whether an approval has had another question than its current one, as after a merge.
+    func hasAskedAnother(in part: String) -> Bool {
+        ((decisions[part] ?? []) + (voidDecisions[part] ?? [])).contains {
+            $0.isAskedAgain || $0.question != nil && $0.question != questions[part]
+        }
+    }
+}
+
 extension PendingApproval {
     fileprivate init(_ question: JournalLine.Operation, of task: AskingTask, _ slice: Meter.Slice, _ meter: Meter) {
         let text = meter.isOver(slice) ? .null : question.entry.input ?? .null
@@ -39,7 +48,7 @@ extension PendingApproval {
         self.init(
             task: task.id, step: question.entry.name.text, question: bytes > Self.maximumBytes ? .null : text,
             approvers: [task.createdBy], askedMs: question.begunMs, deadlineMs: question.dueMs,
-            digest: question.entry.questionDigest)
+            digest: AskedQuestion(question).digest)
     }
 }
 

@@ -40,7 +40,7 @@ struct ApprovalListCommand: AsyncCommand {
 func questionDigestFlag<Settings>(_ path: WritableKeyPath<Settings, String?>) -> Flag<Settings> {
     .value(
         "digest", "DIGEST", path, "Only if the question still has this digest",
-        default: "any", variable: false, Read.text)
+        default: "the only one so far", variable: false, Read.text)
 }
 
 struct ApprovalAnswerCommand: AsyncCommand {
@@ -52,13 +52,18 @@ struct ApprovalAnswerCommand: AsyncCommand {
     static let page = HelpPage(
         name: "approval answer", summary: "Answer a task's question.",
         detail: "For a workflow's approval step, use hypha execution approve or hypha execution reject.",
-        examples: [("approval answer t1 yes", "answer the oldest question of task t1")])
+        examples: [
+            ("approval answer t1 yes", "answer the first question of task t1"),
+            ("approval answer t1 yes --step ask#2", "answer a later one, as hypha approval list shows it"),
+        ])
     static var operands: [Operand<Self>] {
         [Operand("TASK", \.task, "The task that asks"), Operand("TEXT", \.answer, "The answer")]
     }
     static var flags: [Flag<Self>] {
         [
-            .value("step", "NAME", \.step, "The question to answer", default: "the oldest", variable: false, Read.text),
+            .value(
+                "step", "NAME", \.step, "The question to answer", default: "the only one so far", variable: false,
+                Read.text),
             questionDigestFlag(\.digest),
         ]
             + ClientOptions.flags(\.options)
@@ -67,16 +72,13 @@ struct ApprovalAnswerCommand: AsyncCommand {
     func execute() async throws {
         let (client, path) = (options.client, "/api/tasks/\(task)" as Client.Path)
         // Without a name, the node would accept the text as mere input even if no question is pending.
-        var asking = JSONValue.null
-        if step == nil { asking = try await client.request(.get, path) }
-        guard let name = step ?? asking["question_step"]?.string else {
+        if step == nil, try await client.request(.get, path)["question_step"]?.string == nil {
             throw Problem("task \(task) has no pending question; see `hypha approval list`")
         }
         let body = JSONValue.members([
-            "step": .string(name), "text": .string(answer),
-            "question_digest": digest.map { .string($0) } ?? asking["question_digest"],
+            "step": step.map { .string($0) }, "text": .string(answer), "question_digest": digest.map { .string($0) },
         ])
         let answered = try await client.request(.post, "\(path)/input", body: body)
-        printOutput(options.json ? line(answered) : "answered \(printable(name))\n")
+        printOutput(options.json ? line(answered) : "answered \(printable(step ?? task))\n")
     }
 }
