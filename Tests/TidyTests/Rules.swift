@@ -132,7 +132,7 @@ enum Rules {
         ("Sources/Node/ServiceKit/", base.union(["Engine"])),
         ("Sources/Node/NodeCore/", parts),
         ("Sources/Node/Tools/Client/", system),
-        ("Sources/Node/Tools/CLISupport/", system.union(["HyphaClient"])),
+        ("Sources/Node/Tools/CLISupport/", system.union(["CRDT", "HyphaClient"])),
         ("Sources/Node/Tools/Gateway/", system.union(["CRDT", "HyphaClient", "CLISupport", "ModelAPI"])),
         ("Sources/Node/Tools/Runner/", system.union(["HyphaClient", "CLISupport", "PartFormats"])),
         ("Sources/Node/Tools/Bridge/", system.union(["HyphaClient", "CLISupport"])),

@@ -87,7 +87,7 @@ struct ServeCommand: Command, Equatable {
                 "serve --http 127.0.0.1:5001 --gossip 127.0.0.1:7947 --join 127.0.0.1:7946",
                 "a second node on the same machine"
             ),
-            ("serve --data data/node-1", "with a data directory of your choice"),
+            ("serve --data data/node-1", "with a directory of your choice"),
             ("serve --lan --data ~/hypha", "the first node on a LAN"),
         ])
 

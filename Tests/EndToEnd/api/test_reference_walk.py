@@ -93,6 +93,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     members(walk, three)
     keys(walk, make_cluster, tmp_path / "key")
     quarantine(walk, make_cluster)
+    walk("POST", "/api/restore/resume")
     described = {(method.upper(), path) for path, methods in walk.document["paths"].items() for method in methods}
     assert described - walk.walked == ENDLESS
 

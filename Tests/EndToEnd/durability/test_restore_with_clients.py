@@ -8,6 +8,7 @@ from hypha_cluster.testing import _running
 
 from support.cluster import poll
 from support.commands import hypha, succeeded
+from support.retention import consume, join_group
 from support.world import settle
 
 charged: list[int] = []
@@ -77,7 +78,7 @@ def test_a_paused_restore_repeats_no_step_until_the_operator_resumes_it(cluster)
         client.request("POST", "/api/executions/held/pause")
         client.set_schedule("rent", charge, 7, every=1)
         back_up(cluster)
-        restore(cluster, "--paused")
+        restore(cluster)
         cluster[0].wait_for_output("schedules of the backup")
         # The pauses outlast the start that has made them.
         cluster.restart()
@@ -116,6 +117,71 @@ def test_a_paused_restore_undoes_nothing_for_a_deadline_that_has_passed_since_th
         client.resume("shipped")
         [undo] = client.request("POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": 4_000})
         assert undo["input"] == "refund"
+
+
+def resume(cluster):
+    succeeded(hypha("data", "resume", "--node", cluster[1].url, HYPHA_TOKEN=cluster.operator.token))
+
+
+def test_all_kinds_of_work_wait_for_one_command(cluster):
+    def claim(client, wait_ms: int) -> set[str]:
+        return {task["input"] for task in client.ok("POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": wait_ms, "max": 10})}
+
+    def take(wait_ms: int) -> list:
+        return [one["content"] for one in operator.ok("POST", f"/api/bus/mailbox/ada/take?wait_ms={wait_ms}")]
+
+    def post(client, input: str):
+        client.ok("POST", "/api/tasks", {"description": "pay", "input": input, "created_by": "ada", "assigned_to": ["ada"]})
+
+    operator, tenant = cluster.operator, cluster.tenant("acme")
+    for client in operator, tenant:
+        client.ok("PUT", "/api/agents/ada", {})
+    post(operator, "claimed")
+    assert claim(operator, 20_000) == {"claimed"}
+    steps = [{"id": "charge", "wait": {"for_ms": 1}, "undo": {"agent_id": "ada", "input": "undo"}},
+             {"id": "ship", "agent_id": "shipper", "depends_on": ["charge"]}]
+    operator.ok("POST", "/api/executions?wait_ms=500", {"id": "cancelled", "steps": steps})
+    operator.ok("POST", "/api/executions/cancelled/cancel")
+    operator.ok("POST", "/api/executions?wait_ms=0", {"steps": [{"id": "run", "agent_id": "ada", "input": "step"}]})
+    operator.ok("PUT", "/api/workflows/rent", {"steps": [{"id": "nap", "wait": {"for_ms": 1}}]})
+    for name in "rent", "kept":
+        operator.ok("PUT", f"/api/schedules/{name}", {"workflow": "rent", "every_ms": 3_600_000})
+    post(operator, "posted")
+    post(tenant, "of the tenant")
+    operator.ok("POST", "/api/bus/messages", {"sender": "ada", "receiver": "ada", "message_type": "query", "content": "letter"})
+    with join_group(cluster[0], "payers", "bills"):
+        pass
+    bill = operator.ok("POST", "/api/events", {"topic": "bills", "type": "due", "source": "ada"})
+    back_up(cluster)
+    restore(cluster)
+
+    with join_group(cluster[0], "payers", "bills"):
+        assert not claim(operator, 1_000) and not take(200) and not claim(tenant, 200)
+        assert cluster[0].metric("hypha_group_delivered_total") == 0
+    assert "hypha data resume" in operator.ok("GET", "/api/tasks?status=open")[0]["waiting_for"]
+    post(operator, "new")
+    assert claim(operator, 20_000) == {"new"}
+    operator.ok("POST", "/api/schedules/kept/pause")
+
+    resume(cluster)
+    resumed: set[str] = set()
+    poll(lambda: resumed.update(claim(operator, 1_000)) or resumed >= {"claimed", "undo", "step", "posted"}, 30, "all tasks continue")
+    assert claim(tenant, 20_000) == {"of the tenant"} and take(20_000) == ["letter"]
+    assert consume(cluster[0], "payers", "bills", 1) == [bill["id"]]
+    poll(lambda: not operator.ok("GET", "/api/schedules/rent")["paused"], 20, "the schedule continues")
+    assert operator.ok("GET", "/api/schedules/kept")["paused"]
+
+
+@pytest.mark.parametrize("flags, status", [([], "paused"), (["--new-cluster", "--resume"], "running")])
+def test_the_backup_of_a_single_node_is_paused_unless_the_operator_says_otherwise(make_cluster, tmp_path, flags, status):
+    [node] = make_cluster(1, durable=True).start()
+    assert node.post("/api/executions?wait_ms=0", {"id": "due", "steps": [{"id": "pay", "agent_id": "ada"}]}).ok
+    succeeded(hypha("data", "backup", str(node.data), str(tmp_path / "backup")))
+    node.kill()
+    node.wipe()
+    succeeded(hypha("data", "restore", *flags, str(tmp_path / "backup"), str(node.data)))
+    settle([node.start()])
+    assert node.get("/api/executions/due").json()["status"] == status
 
 
 def test_only_a_new_cluster_can_be_paused(tmp_path):

@@ -70,7 +70,7 @@ def test_a_backlog_stays_in_order_if_a_start_finds_its_newer_part_in_the_log(mak
     node.end() if interruption == "stop" else node.kill()
     if interruption == "restore":
         node.wipe()
-        succeeded(data_command("restore", "--new-cluster", tmp_path / "backup", node.data))
+        succeeded(data_command("restore", "--new-cluster", "--resume", tmp_path / "backup", node.data))
     settle([node.start()])
     assert consume(node, "builders", "jobs", len(jobs)) == jobs
 

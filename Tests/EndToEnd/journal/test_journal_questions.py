@@ -35,7 +35,7 @@ def test_questions_are_listed_and_answered_while_no_worker_has_the_task(three, h
     assert [answer(three[1], holder, text, step="colour") for text in ("red", "red", "blue")] == [200, 200, 409]
     assert answer(three[1], holder, "x", step="unasked") == 409
     assert holder.view()["question"] == "Size?"
-    assert answer(three[2], holder, "large") == 200
+    assert [answer(three[2], holder, "large"), answer(three[2], holder, "large", step="size")] == [409, 200]
     expect_listed(three[0], holder)
     assert answers(holder.take().collect()) == {"size": "large", "colour": "red"}
 

@@ -114,7 +114,7 @@ def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored,
 
 def test_a_backup_restores(stored, past):
     node = past.machine("restored")
-    past.hypha("data", "restore", "--new-cluster", "--key-file", stored.folder / "keys", stored.folder / "backup", node.data)
+    past.hypha("data", "restore", "--new-cluster", "--resume", "--key-file", stored.folder / "keys", stored.folder / "backup", node.data)
     settle([node.start()])
     stored.check_responses(node)
 

@@ -36,7 +36,7 @@ def restore(cluster, backup: Path):
     for node in cluster:
         node.kill()
         node.wipe()
-    succeeded(data_command("restore", "--new-cluster", "--key-file", cluster.key_file, backup, cluster[0].data))
+    succeeded(data_command("restore", "--new-cluster", "--resume", "--key-file", cluster.key_file, backup, cluster[0].data))
     cluster.restart()
 
 

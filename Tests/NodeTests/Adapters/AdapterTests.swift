@@ -87,7 +87,10 @@ struct AdapterTests {
         var hasQuestion = false
         let seen = run(exchange) { request in
             if request.url.text.contains("wait_ms="), !request.url.text.contains("wait_ms=0") { hasQuestion = true }
-            let task: JSONValue = ["id": "t", "status": "claimed", "question": hasQuestion ? "Which colour?" : .null]
+            let task: JSONValue = .members([
+                "id": "t", "status": "claimed", "question": hasQuestion ? "Which colour?" : .null,
+                "question_step": hasQuestion ? "colour" : nil, "question_digest": hasQuestion ? "q" : nil,
+            ])
             let events: JSONValue = hasQuestion ? [["type": "question", "id": "q"]] : []
             return (200, request.url.text.contains("/events") ? ["task": task, "events": events] : task)
         }
@@ -108,7 +111,7 @@ struct AdapterTests {
             "io.modelcontextprotocol/protocolVersion": .string(MCP.modern),
             "io.modelcontextprotocol/clientCapabilities": [:],
         ]
-        let responses: JSONValue = ["q": ["content": ["answer": "green"]]]
+        let responses: JSONValue = ["q/colour": ["content": ["answer": "green"]]]
         let update = call("tasks/update", ["taskId": "t", "inputResponses": responses, "_meta": meta])
         #expect(answersAtLaggingNode(MCP.begin(update)))
     }

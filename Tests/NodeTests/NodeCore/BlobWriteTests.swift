@@ -51,9 +51,9 @@ struct BlobWriteTests {
     @Test("Later commands of a session wait behind one that needs a blob")
     mutating func sessionOrder() {
         for session: UInt64 in [1, 2] { world.open(session, at: 1) }
-        world.sendText(1, #"{"type":"publish","ref":1,"event":\#(event(1, blob: 1))}"#, to: 1)
-        world.sendText(1, #"{"type":"publish","ref":2,"event":\#(event(2))}"#, to: 1)
-        world.sendText(2, #"{"type":"publish","ref":3,"event":\#(event(3))}"#, to: 1)
+        world.sendText(1, #"{"type":"publish","ref":1,"ack":"local","event":\#(event(1, blob: 1))}"#, to: 1)
+        world.sendText(1, #"{"type":"publish","ref":2,"ack":"local","event":\#(event(2))}"#, to: 1)
+        world.sendText(2, #"{"type":"publish","ref":3,"ack":"local","event":\#(event(3))}"#, to: 1)
         #expect(published() == [3])
         finishTransfers()
         #expect(published() == [3, 1, 2])

@@ -72,19 +72,19 @@ struct AckWaitTests {
         var world = NodeWorld.linked(3)
         world.open(1, at: 0)
         world.silent = [2]
-        for (ref, ack) in [("a", #""mem:3""#), ("b", #""mem:2""#), ("c", "null"), ("d", #""local""#), ("e", "1")] {
+        for (ref, ack) in [("a", #""mem:3""#), ("b", #""mem:2""#), ("d", #""local""#), ("e", "1")] {
             world.sendText(1, #"{"type":"publish","ref":"\#(ref)","ack":\#(ack),"event":\#(anyEvent)}"#, to: 0)
         }
-        world.sendText(1, #"{"type":"publish","ack":"mem:2","event":\#(event(6))}"#, to: 0)
+        world.sendText(1, #"{"type":"publish","ack":null,"event":\#(event(6))}"#, to: 0)
         func sentTexts(_ world: NodeWorld) -> [String] { world.sent[0].map(\.text) }
         #expect(
-            sentTexts(world).count == 3 && sentTexts(world).allSatisfy { !$0.contains("ack") }, "c, d and e do not wait"
+            sentTexts(world).count == 2 && sentTexts(world).allSatisfy { !$0.contains("ack") }, "d and e do not wait"
         )
         world.deliver()
-        #expect(sentTexts(world).count == 5)
-        #expect(sentTexts(world)[3].hasPrefix(#"{"type":"published","ref":"b","id":""#))
-        #expect(sentTexts(world)[3].hasSuffix(#"","ack":"mem:2"}"#))
-        #expect(sentTexts(world)[4] == #"{"type":"published","id":"\#(id(6))","ack":"mem:2"}"#)
+        #expect(sentTexts(world).count == 4)
+        #expect(sentTexts(world)[2].hasPrefix(#"{"type":"published","ref":"b","id":""#))
+        #expect(sentTexts(world)[2].hasSuffix(#"","ack":"mem:2"}"#))
+        #expect(sentTexts(world)[3] == #"{"type":"published","id":"\#(id(6))","ack":"mem:2"}"#)
         world.tick(0, afterMs: 5_000)
         let late = try #require(sentTexts(world).last)
         #expect(late.hasPrefix(#"{"type":"error","ref":"a","id":""#) && late.contains("only 2 of 3 nodes held"))

@@ -273,6 +273,8 @@ struct MessageTests {
         world.sendText(2, #"{"type":"take"}"#, to: 1)
         #expect(world.sent[1].last?.text.contains("identify your agent first") == true)
         world.sendText(2, #"{"type":"send","ref":"s","message":\#(message(7, from: "bob", to: "ada"))}"#, to: 1)
+        #expect(world.sent[1].last?.text.contains("sent") == false, "the peer does not have it yet")
+        world.deliver()
         #expect(world.sent[1].last?.text == #"{"type":"sent","ref":"s","id":"\#(id(7))"}"#)
         #expect(world.count(1) == 0 && world.peek(1, "ada") == [id(7)])
     }

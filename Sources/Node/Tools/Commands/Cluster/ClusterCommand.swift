@@ -54,7 +54,7 @@ package struct ClusterCommand: Command {
                 "profile", "lan|fast", \.profile, "The timing of failure detection", default: "fast",
                 Read.choice([("lan", "lan"), ("fast", "fast")])),
             .value(
-                "data", "DIR", \.data, "Store data in DIR/node-1, DIR/node-2 and so on",
+                "data", "DIR", \.data, "Store data in DIR/node-1 and so on",
                 default: "below $XDG_STATE_HOME/hypha", Read.text),
             .toggle("memory", \.isInMemory, "Keep the data only in memory, and lose it at the exit"),
             .toggle("fresh", \.startsAfresh, "Delete the default data directory first", variable: false),

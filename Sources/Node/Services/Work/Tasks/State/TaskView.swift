@@ -134,7 +134,9 @@ struct TaskView: JSONView {
         waitingFor =
             status == .open && state.isSuspended
             ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
-        if status == .open, state.isPausedByRestore { waitingFor = RestorePause.reason }
+        if status == .open, state.offer == nil ? RestorePause(tx).holds(state.created.time) : state.isPausedByRestore {
+            waitingFor = RestorePause.reason
+        }
         keyHolder = status == .open ? Permits.holder(ofKeyAwaitedBy: state.keyedWork, tx) : nil
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
