@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TypedDict
 from zoneinfo import ZoneInfo
 
+import numpy
 import ormsgpack
 import pydantic
 import pytest
@@ -25,13 +26,15 @@ from hypha_cluster import NonRetryableError, storable
 from hypha_cluster.langgraph import Checkpointer, Store, durable
 from hypha_cluster.langgraph._codec import Codec
 from langchain_core.documents import Document
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.prompts import PromptTemplate
+from langchain_core.tools import tool
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
-from langgraph.types import Send
+from langgraph.graph import MessagesState
+from langgraph.types import Command, Send
 
 from programs.active_records import ACTIVE_RECORDS, ran
-from programs.langgraph_fixtures import chain, effect, effects, new_thread, noting, stored
+from programs.langgraph_fixtures import Model, chain, effect, effects, handmade, new_thread, noting, plan, stored
 
 pytest_plugins = ["programs.langgraph_fixtures"]
 
@@ -194,3 +197,46 @@ def test_the_schema_of_a_state_declares_its_classes(run):
 
 def test_pickles_are_read_only_on_request():
     assert Checkpointer(allow_pickle=True)._codec.decode(serialized(pickle.dumps(range(3)), "pickle")) == range(3)
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_thread_keeps_the_arrays_in_its_messages(run, is_durable):
+    def embed(_):
+        vector = numpy.arange(3.0)
+        return {"messages": [ToolMessage("", tool_call_id="1", artifact=vector), AIMessage("", additional_kwargs={"vector": vector})]}
+
+    graph, thread = chain(embed, state=MessagesState, checkpointer=Checkpointer(run.client)), new_thread()
+    for text in "ab":
+        question = {"messages": [("user", text)]}
+        if is_durable:
+            run.start(lambda it=question: run.call(durable(graph), "invoke", it, thread)).ended("completed")
+        else:
+            graph.invoke(question, thread)
+    messages = graph.get_state(thread).values["messages"]
+    vectors = [it.artifact for it in messages[1::3]] + [it.additional_kwargs["vector"] for it in messages[2::3]]
+    assert [it.tolist() for it in vectors] == [[0, 1, 2]] * 4
+
+
+@dataclasses.dataclass
+class Hit:
+    vector: object
+
+
+def test_arrays_pass_through_every_part_of_a_graph(run):
+    @tool(response_format="content_and_artifact")
+    def embed() -> tuple:
+        """Embeds."""
+        return "done", vector
+
+    def search(state, runtime):
+        runtime.stream_writer(vector)
+        runtime.store.put(("vectors",), "a", {"vector": vector})
+        return Command(update={"other": Hit(state["other"] + runtime.store.get(("vectors",), "a").value["vector"])})
+
+    async def function():
+        chunks = await run.call(durable(graph), "stream", {"other": vector}, new_thread(), stream_mode=["custom", "values"])
+        state = await run.call(durable(handmade(Model(), [embed])), "invoke", plan("embed embed"), new_thread())
+        return chunks[1][1].tolist(), chunks[2][1]["other"].vector.tolist(), state["messages"][2].artifact.tolist()
+
+    vector, graph = numpy.arange(3.0), chain(search, state=Ledger, store=Store(run.client))
+    assert run.start(function).result() == ([0, 1, 2], [0, 2, 4], [0, 1, 2])

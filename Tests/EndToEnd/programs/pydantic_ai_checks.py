@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import httpx
+import numpy
 import pytest
 from fastmcp.client.transports import StdioTransport
 from hypha_cluster import Retry, agent, idempotency_key, now, step, workflow
@@ -34,6 +35,7 @@ from pydantic_ai import (
     TextPart,
     Tool,
     ToolCallPart,
+    ToolReturn,
 )
 from pydantic_ai.capabilities import Hooks, LocalWorkspace, ModelFallback, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelOverloadedError
@@ -538,3 +540,19 @@ def test_an_image_from_a_tool_moves_to_a_blob(desk):
 def test_bad_options_are_refused(options, message):
     with pytest.raises((TypeError, ValueError), match=message):
         HyphaDurability(**options)
+
+
+def test_the_arrays_in_messages_are_replayed_and_stored(desk):
+    def embed() -> ToolReturn:
+        return ToolReturn("done", metadata={"vector": numpy.arange(1000.0)})
+
+    assistant = clerk([("embed", {})], tools=[embed], store_conversations=True)
+
+    async def run():
+        await assistant.run("Hello", conversation_id=(id := await step(lambda: os.urandom(8).hex(), name="id")))
+        messages = (await assistant.run("Again", conversation_id=id)).all_messages()
+        return float(messages[2].parts[0].metadata["vector"].sum())
+
+    desk.start(run)
+    assert desk.client.result(desk.id, timeout=60) == 499_500
+    assert desk.client.result(desk.client.fork(desk.id, "end#1").id, timeout=60) == 499_500

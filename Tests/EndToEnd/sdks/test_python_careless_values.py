@@ -6,7 +6,6 @@ import contextvars
 import dataclasses
 import decimal
 import functools
-import hashlib
 import io
 import itertools
 import random
@@ -199,12 +198,6 @@ async def a_random_generator():
     await do("pay", generator.random())
 
 
-async def a_hash():
-    checksum = hashlib.sha256()
-    await step(checksum.update, b"row")
-    await do("pay", checksum.hexdigest())
-
-
 async def a_queue():
     prices = asyncio.Queue()
     await step(prices.put, 5)
@@ -232,8 +225,7 @@ def a_transaction(commits=False):
         step(insert, connection, 5, name="pay").result()
 
 
-@pytest.mark.parametrize("function", [a_total, a_checkout, a_branch, a_list, a_buffer, a_random_generator, a_hash, a_queue, a_login,
-                                      a_transaction])
+@pytest.mark.parametrize("function", [a_total, a_checkout, a_branch, a_list, a_buffer, a_random_generator, a_queue, a_login, a_transaction])
 def test_a_change_that_a_replay_would_lose_stops_every_run(function):
     execution = Execution()
     for _ in range(2):

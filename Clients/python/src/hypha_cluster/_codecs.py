@@ -16,7 +16,6 @@ import importlib
 import math
 import pathlib
 import sys
-import zlib
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from fractions import Fraction
@@ -177,9 +176,14 @@ def standard_codec(kind: type) -> Codec:
     return _by_class[kind]
 
 
-def array_checksum(value: Any) -> int | None:
-    """Changes with the contents of a NumPy array. None for any other value."""
-    return zlib.crc32(value.tobytes()) if _codec_of(value) is _ARRAY else None
+def registered_codec(kind: type) -> Codec | None:
+    """The codec that the program has registered for a class."""
+    codec = _by_class.get(kind)
+    return codec if codec is not None and ":" in codec.name else None
+
+
+def is_array(value: Any) -> bool:
+    return _codec_of(value) is _ARRAY
 
 
 # Whole values

@@ -94,9 +94,13 @@ def _fields(value: Any) -> dict[str, Any]:
     """The fields of a Pydantic model or a dataclass. Other values have none."""
     if isinstance(value, pydantic.BaseModel):
         return vars(value) | (value.model_extra or {})
-    if dataclasses.is_dataclass(type(value)):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-    return {}
+    kind: type = type(value)
+    return {name: getattr(value, name, None) for name in _field_names(kind)}
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_names(kind: type) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(kind)) if dataclasses.is_dataclass(kind) else ()
 
 
 def _children(value: Any) -> Collection[Any]:

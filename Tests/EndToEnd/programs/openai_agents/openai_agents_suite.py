@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import agents
+import numpy
 import pytest
 from agents import GuardrailFunctionOutput, RunContextWrapper, SQLiteSession, function_tool, handoff
 from agents.mcp import MCPServerStdio
@@ -281,15 +282,15 @@ def test_timeouts_images_and_objects_without_json_are_replayed(world):
         return agents.ToolOutputImage(image_url="data:image/png;base64," + "QUJD" * 5000)
 
     def handle():
-        return threading.Lock()
+        return {1j}
 
     async def body(_):
         tools = [function_tool(slow, timeout=0.01, output_type=Receipt), function_tool(picture), function_tool(handle)]
         return [it["output"] for it in (await run(support(tools=tools))).to_input_list() if "output" in it]
 
     world.script([("slow", {}), ("picture", {}), ("handle", {})], "Done")
-    late, image, lock = world.replayed(body)
-    assert "timed out" in late and len(image[0]["image_url"]) > 20_000 and "lock object" in lock
+    late, image, roots = world.replayed(body)
+    assert "timed out" in late and len(image[0]["image_url"]) > 20_000 and roots == "{1j}"
     assert "QUJD" * 100 not in str(world.steps())
 
 
@@ -685,9 +686,57 @@ class Invoice:
         effects.append("created")
 
 
-def test_a_replay_has_only_the_text_of_a_result_until_its_class_is_declared(caplog):
+def test_a_result_is_not_rebuilt_until_its_class_is_declared():
     record = _recorder._encode(invoice := Invoice(5))
     effects.clear()
-    assert str(_recorder._decode(record, "pay")) == str(invoice) and effects == [] and "storable(Invoice)" in caplog.text
+    with pytest.raises(ValueError, match=r"storable\(Invoice\)"):
+        _recorder._decode(record)
+    assert effects == []
     storable(Invoice)
-    assert _recorder._decode(record, "pay") == invoice
+    assert _recorder._decode(record) == invoice
+
+
+class Code(str):
+    pass
+
+
+def looking_up(value):
+    def find():
+        effects.append("find")
+        return value
+
+    return Agent(name="clerk", model="m", tools=[function_tool(find)], tool_use_behavior="stop_on_first_tool")
+
+
+@pytest.mark.parametrize("value", [object(), Code("a"), [iter("a")]], ids=["object", "subclass", "iterator"])
+def test_a_result_that_cannot_be_kept_stops_the_replay(world, value):
+    async def body(text):
+        result = await run(looking_up(value))
+        await now()
+        return str(result.new_items[-1].output)
+
+    world.script([("find", {})])
+    world.cluster.crash(after="now")
+    world.start(body)
+    eventually(lambda: world.client.execution(world.id).status == "paused", "the replay stops")
+    world.client.resume(world.id, accept=True)
+    assert world.result() == str(value) and effects == ["find"]
+
+
+def test_an_array_in_a_result_is_replayed(world):
+    async def body(_):
+        return (await run(looking_up({"vector": numpy.arange(3.0)}), session=session)).new_items[-1].output["vector"].tolist()
+
+    session = world.session()
+    world.script([("find", {})])
+    assert world.replayed(body) == [0, 1, 2]
+
+
+def test_the_text_that_an_earlier_release_has_recorded_is_replayed(world):
+    async def body(_):
+        return str((await run(looking_up(value))).new_items[-1].output)
+
+    value = object()
+    world.script([("find", {})])
+    with mock.patch.object(_recorder, "_encode", lambda it: {"text": str(it)}):
+        assert world.replayed(body) == str(value)

@@ -9,7 +9,8 @@
 - `loops` watches the function's use of asyncio, whose `timers` are replayed, and whose tasks pass on a `cancellation`.
   `pools` watches its thread pools, and `siblings` links concurrent failures for a retry.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
-- `objects` finds the state in those objects that a replay must share, or would lose.
+- `objects` identifies those objects, `holdings` finds the ones that a step must not change, and `watch` compares their
+  `forms` before and after it.
 - `functions` identifies the function of a step, and `libraries` records the details of well-known exceptions.
 
 A function may use any number of threads and event loops. One lock for each run guards all shared state. Operations are

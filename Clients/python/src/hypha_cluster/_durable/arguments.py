@@ -1,7 +1,8 @@
 """Digests of arguments. They are the same in every process for equal values, and differ for Ann's row and Bob's.
 
 Data is compared in full. Any other object, such as a row of an ORM or an HTTP client, is compared by its class, the data
-in its public attributes, and the values that it was created from.
+in its public attributes, and the values that it was created from. A library's document, table or buffer also has the digest
+of its form.
 """
 
 from __future__ import annotations
@@ -15,10 +16,9 @@ import hashlib
 import inspect
 import itertools
 import json
-import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from types import CellType, CodeType, FrameType, FunctionType
-from typing import Any, NamedTuple
+from typing import Any
 
 import pydantic
 
@@ -26,15 +26,16 @@ from .._annotations import is_class, is_named_tuple
 from .._definition import Target
 from .._file import File
 from . import objects
+from .forms import ADDRESS, NO_STATE
+from .holdings import RECEIVER, Holdings
 from .previews import AliasedFields, NamedItems, fields_with_secret_aliases, preview, secret_positions, without_secrets
 from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
 
-_ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
 #: The most captured variables whose digests are recorded.
 _MAX_CAPTURED = 12
 #: The most attributes of objects that have digests of their own.
 _MAX_ATTRIBUTES = 16
-_NO_HOLDINGS = objects.Holdings([], None, {})
+_NO_HOLDINGS = Holdings([], None, {})
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
 
 
@@ -111,7 +112,7 @@ def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
 
 
 def _identity(value: Any, skips: Callable[[Any], bool] | None = None) -> str:
-    return digest(objects.sketch(value, objects.identifying_parts, skips))[:12]
+    return digest(objects.sketch(value, skips))[:12]
 
 
 def _state(value: Any) -> Any:
@@ -125,7 +126,7 @@ def _state(value: Any) -> Any:
         }
     # By convention, a repr in angle brackets does not describe a value.
     if not (text := repr(value)).startswith("<"):
-        return _ADDRESS.sub("", text)
+        return ADDRESS.sub("", text)
     return given | {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
 
 
@@ -171,10 +172,14 @@ def _attribute_digests(value: Any) -> dict[str, str]:
     """Empty unless the value is an object that is compared by its attributes."""
     label = f"<{type(value).__name__}"
     is_data = type(value) in SCALARS or isinstance(value, Mapping | Sequence) or fields_of(value) is not None
-    if is_data or canonical(value, False) != f"{label}>":
+    if is_data or hasattr(type(value), "__array__") or canonical(value, False) != f"{label}>":
         return {}
     state = _state(value) if str(canonical(value)).startswith(f"{label} ") else None
     return {name: digest(canonical(it, False))[:12] for name, it in state.items()} if isinstance(state, dict) else {}
+
+
+def _content_label(kind: type) -> str:
+    return f"<{kind.__name__}>"
 
 
 class Changes:
@@ -187,11 +192,8 @@ class Changes:
         self.cells: dict[int, CellType] = {}
 
 
-class Snapshot(NamedTuple):
-    """By label, the digests of a step's data, and the attributes of the objects that its function holds."""
-
-    data: dict[str, str]
-    attributes: dict[str, dict[str, list[Any]]]
+#: The digests of what a step must not change, by the label of an argument and the description of its part.
+Snapshot = dict[tuple[str, str], str]
 
 
 class Invocation:
@@ -235,6 +237,8 @@ class Invocation:
         self._objects: dict[int, tuple[Any, str, dict[str, str]]] = {}
         #: By label, the digests that tell this method's object, or this closure, from others.
         self._identity: dict[str, str] = {}
+        #: By class, the digests of the libraries' documents, tables and buffers that it receives.
+        self._contents: dict[type, str] = {}
         self._receiver: Any = None
         self._holdings = _NO_HOLDINGS
         #: False if it receives only scalars, which have no owner and cannot change.
@@ -250,12 +254,16 @@ class Invocation:
         receiver = getattr(function, "__self__", None) if is_method else function
         if inspect.isfunction(receiver) and (not self._cells or receiver.__code__ in self._caller.co_consts):
             receiver = None
-        values = {f"argument {number}": it for number, it in enumerate(self._args, 1)} | self._kwargs | self._variables
-        values = {"self": receiver} | values
-        if not (values := {label: it for label, it in values.items() if type(it) not in SCALARS}):
-            return
-        self._receiver, self._holdings = receiver, objects.Holdings(list(objects.callers(caller)), root, values)
+        values = {RECEIVER: receiver} | self._labelled(self._variables)
+        values = {label: it for label, it in values.items() if type(it) not in SCALARS}
+        # A variable that the step assigns to needs forms of its own, but no search.
+        frames = list(objects.callers(caller)) if values else []
+        self._receiver, self._holdings = receiver, Holdings(frames, root, values)
         self._identity = self._identify_receiver()
+
+    def _labelled(self, variables: dict[str, Any]) -> dict[str, Any]:
+        values = {f"its argument {number}": it for number, it in enumerate(self._args, 1) if type(it) not in SCALARS}
+        return values | {f"`{name}`": it for name, it in (self._kwargs | variables).items()}
 
     def _identify_receiver(self) -> dict[str, str]:
         receiver, is_shared = self._receiver, self._holdings.is_shared
@@ -341,6 +349,8 @@ class Invocation:
         captured = self._identity | {name: digest(self._form(it))[:12] for name, it in self._variables.items()}
         for _, label, digests in self._objects.values():
             captured |= {f"{label}.{attribute}": it for attribute, it in digests.items()}
+        self._contents = self._holdings.content_digests()
+        captured |= {_content_label(kind): it for kind, it in self._contents.items()}
         return digest(forms), preview(name, forms, secrets), captured
 
     def _find_objects(self) -> None:
@@ -362,6 +372,11 @@ class Invocation:
             after = self._digests(value)
             changes.attributes.update((type(value), name) for name in before if before[name] != after.get(name))
             labels += [f"{label}.{name}" for name in before if (type(value), name) in changes.attributes]
+        # Reading a document may fill its caches.
+        if held := {type(value) for value, is_held in self._holdings.contents if is_held} & self._contents.keys():
+            contents = self._holdings.content_digests()
+            changes.attributes.update((kind, "") for kind in held if contents[kind] != self._contents[kind])
+            labels += [_content_label(kind) for kind in held if (kind, "") in changes.attributes]
         identity = self._identify_receiver()
         return labels + [label for label, it in self._identity.items() if identity.get(label) != it]
 
@@ -386,23 +401,33 @@ class Invocation:
 
     def snapshot(self) -> Snapshot | None:
         """None if there is nothing to watch, or if another thread is resizing a collection."""
-        if not self.has_state:
-            return None
-        with contextlib.suppress(RuntimeError):
-            attributes = {label: self._holdings.snapshot(it) for label, it in self._holdings.held.items()}
-            if (data := self._mutable_state()) or attributes:
-                return Snapshot(data, attributes)
+        if self.has_state and self.is_compared:
+            with contextlib.suppress(RuntimeError):
+                return self._holdings.snapshot(self._labelled(self._current_variables())) or None
         return None
 
+    def _current_variables(self) -> dict[str, Any]:
+        variables = self._captured()
+        if self._cells:
+            # The caller may assign to its variables while the step runs.
+            variables |= {name: it for name, it in self._variables.items() if name not in _assigned(self._function.__code__)}
+        return variables
+
     def changes_since(self, before: Snapshot | None) -> list[str]:
-        """Describes the changes, beginning with the most specific ones."""
+        """Describes the changes, beginning with the most specific ones. Opening or closing a connection is none."""
         if before is None or (after := self.snapshot()) is None:
             return []
-        data, attributes = [label for label, it in after.data.items() if it != before.data.get(label)], []
-        for label, value in self._holdings.held.items():
-            if not (data and isinstance(value, objects.COLLECTIONS)):
-                attributes += objects.changed_attributes(value, before.attributes[label], after.attributes[label])
-        return attributes + data
+        return [key[1] for key, it in after.items() if it not in (NO_STATE, before.get(key))]
+
+    def formless_argument(self) -> str | None:
+        """Describes data whose changes cannot be seen. It knows all of that after the first snapshot."""
+        if not (formless := self._holdings.forms.formless):
+            return None
+        return (
+            f"receives a value of the type {formless[0].__name__}, which has no stored form, so a replay could not tell "
+            "whether it is the same. Pass plain data, such as a list or a text, or create the value inside the step. You "
+            "can also call register_codec for its class, list its attribute in `__transient__`, or pass compare=False"
+        )
 
     def stale_variable(self, changes: Changes) -> str | None:
         """Describes a captured variable that does not have the intended value when the step starts."""
@@ -426,15 +451,3 @@ class Invocation:
 
     def stored_arguments(self) -> Any:
         return without_secrets(self._forms(), self._secret_positions()) if self._options.get("store_arguments") else None
-
-    def _mutable_state(self) -> dict[str, str]:
-        """The digests of the data through which the step could act on its caller, each with a description."""
-        if not self.is_compared:
-            return {}
-        values = {f"its argument {number}": it for number, it in enumerate(self._args, 1) if type(it) not in SCALARS}
-        variables = self._captured()
-        if self._cells:
-            # The caller may assign to its variables while the step runs.
-            variables |= {name: it for name, it in self._variables.items() if name not in _assigned(self._function.__code__)}
-        values |= {f"`{name}`": it for name, it in (self._kwargs | variables).items()}
-        return {label: digest(canonical(it, False)) for label, it in values.items() if not self._is_global_model(it)}

@@ -1,22 +1,13 @@
-"""The objects that a step receives: whose they are, what identifies them, and what the step has changed in them.
-
-A step must not change an object of the application's classes that its function holds. Global objects, objects of
-installed libraries and the attributes in a class's `__transient__` are exempt.
-"""
+"""The objects that a step receives: whose they are, and what identifies them."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import enum
 import functools
 import inspect
-import io
 import itertools
-import pickle
-import queue
-import random
 import re
 import sys
 import zlib
@@ -24,22 +15,19 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from datetime import date
-from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 import pydantic
 
-from .._codecs import array_checksum
 from .._version import is_installed, is_of_library
 from .results import SCALARS, STANDARD_VALUES, fields_of
 
 PACKAGE = __name__.partition(".")[0] + "."
 COLLECTIONS = (list, tuple, deque, set, frozenset, Mapping)
 _TEXTS = (str, enum.Enum, *STANDARD_VALUES)
-_Opener = Callable[[Any], dict[str, Any] | None]
-#: The most parts that identify an object, or are searched for another one.
+#: The most parts that identify an object.
 _MAX_PARTS = 1000
-_HASH_MODULES = ("_hashlib", "_blake2", "hmac")
 #: Credentials and limits, which may change while a function runs.
 _SETTING = re.compile("(api|access|auth|refresh)_?(key|token)|secret|password|timeout|retries")
 
@@ -51,7 +39,7 @@ def callers(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _module_variables(kind: type) -> dict[str, Any]:
+def module_variables(kind: type) -> dict[str, Any]:
     return getattr(sys.modules.get(kind.__module__), "__dict__", {})
 
 
@@ -61,100 +49,6 @@ def _is_among(value: Any, variables: dict[str, Any]) -> bool:
 
 def contains_code(outer: CodeType, inner: CodeType) -> bool:
     return outer is inner or any(contains_code(it, inner) for it in outer.co_consts if isinstance(it, CodeType))
-
-
-def _variables(frame: FrameType) -> dict[str, Any]:
-    """Before Python 3.13, reading them leaves a copy in the frame, which must not delay the cleanup of a generator."""
-    variables = dict(copy := frame.f_locals)
-    if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-        for name, it in variables.items():
-            if type(it) in (GeneratorType, AsyncGeneratorType):
-                del copy[name]
-    return variables
-
-
-class Holdings:
-    """Tells the values that a function holds, which a replay creates anew, from those that outlive its run.
-
-    It keeps only the ids of the function's variables, because a generator among them cleans up when it is dropped.
-    """
-
-    def __init__(self, frames: list[FrameType], root: CodeType | None, values: dict[str, Any]) -> None:
-        #: The application may itself be installed.
-        self._packages = {it.f_globals.get("__name__", "").partition(".")[0] for it in (*frames[:1], *frames[-1:])}
-        self._outermost = id(frames[-1].f_locals.get("self") if frames else None)
-        self._globals: set[int] = set()
-        self._enclosing: set[int] = set()
-        variables: dict[int, Any] = {}
-        for frame in frames:
-            self._globals.update(map(id, list(frame.f_globals.values())))
-            # A branch has no frame of the durable function, but uses its variables.
-            outer = root if root is not None and contains_code(root, frame.f_code) else frame.f_code
-            for name, it in _variables(frame).items():
-                if name in frame.f_code.co_freevars and name in outer.co_freevars:
-                    self._enclosing.add(id(it))
-                # Only the caller of a method knows where its object comes from.
-                elif name != "self":
-                    self._enclosing.discard(id(it))
-                    variables[id(it)] = it
-        self._variables = set(variables)
-        #: Those of `values` that the function holds.
-        self.held = {label: it for label, it in values.items() if self._holds(it, variables)}
-
-    def is_outermost(self, value: Any) -> bool:
-        """Whether it is the object of the outermost method, which may outlive the run."""
-        return id(value) == self._outermost
-
-    def is_global(self, value: Any) -> bool:
-        return id(value) in self._globals
-
-    def is_shared(self, value: Any) -> bool:
-        return type(value) not in SCALARS and (self.is_global(value) or id(value) in self._enclosing)
-
-    def is_in_variable(self, value: Any) -> bool:
-        return id(value) in self._variables
-
-    def _holds(self, value: Any, variables: dict[int, Any]) -> bool:
-        if self.is_shared(value) or is_opaque(value):
-            return False
-        if self.is_in_variable(value):
-            return True
-        # Plain data is watched wherever it comes from, so it is not worth a search.
-        return type(value) not in (dict, tuple) and any(
-            it is value for root in variables.values() for it in _walk(root, self._state, self.is_shared)
-        )
-
-    def _state(self, value: Any) -> dict[str, Any]:
-        """The parts of an object that a step must not change."""
-        kind = type(value)
-        if kind is dict or kind is list or is_opaque(value):
-            return {}
-        if inspect.isfunction(value):
-            return closure_of(value)
-        is_data = kind is SimpleNamespace or fields_of(value) is not None
-        if not is_data and is_of_library(kind) and kind.__module__.partition(".")[0] not in self._packages:
-            return _unsaved_state(value)
-        if _is_among(value, _module_variables(kind)):
-            return {}
-        attributes = attributes_of(value).items()
-        return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
-
-    def snapshot(self, value: Any) -> dict[str, list[Any]]:
-        parts = self._state(value) | ({"content": value} if _has_content(value) else {})
-        return {name: sketch(it, self._state, self.is_shared, sys.maxsize) for name, it in parts.items()}
-
-
-def _has_content(value: Any) -> bool:
-    return isinstance(value, COLLECTIONS) or array_checksum(value) is not None
-
-
-def changed_attributes(value: Any, before: dict[str, list[Any]], after: dict[str, list[Any]]) -> list[str]:
-    """Only data counts. A connection does not, nor an attribute that a descriptor has loaded on demand."""
-    changed = sorted(name for name, it in after.items() if it and it != before.get(name))
-    if inspect.isfunction(value):
-        return [f"`{name}` through {value.__name__}()" for name in changed]
-    names = (name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__"))
-    return [f"`{type(value).__name__}.{name}`" for name in names]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -196,13 +90,17 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return without_transient(value, _all_attributes(value))
 
 
+@functools.lru_cache(maxsize=1024)
+def _slots(kind: type) -> tuple[str, ...]:
+    names = (name for base in kind.__mro__ for name, it in vars(base).items() if inspect.ismemberdescriptor(it))
+    return tuple(names) if hasattr(kind, "__slots__") else ()
+
+
 def _all_attributes(value: Any) -> dict[str, Any]:
+    kind: type = type(value)
     if (fields := fields_of(value)) is not None:
         return fields | getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
-    kind = type(value)
-    slots = (name for base in kind.__mro__ for name, it in vars(base).items() if inspect.ismemberdescriptor(it))
-    attributes = {name: getattr(value, name, None) for name in slots} if hasattr(kind, "__slots__") else {}
-    return attributes | dict(getattr(value, "__dict__", {}))
+    return {name: getattr(value, name, None) for name in _slots(kind)} | dict(getattr(value, "__dict__", {}))
 
 
 def is_client(value: Any) -> bool:
@@ -248,7 +146,7 @@ def _given(value: Any, attributes: dict[str, Any]) -> set[str]:
         return {it.name for it in dataclasses.fields(kind) if it.init and it.default_factory is dataclasses.MISSING}
     parameters = _parameters(value.__class__)
     named = {name for name in attributes if name.lstrip("_") in parameters}
-    if is_of_library(kind) or _is_among(value, _module_variables(kind)):
+    if is_of_library(kind) or _is_among(value, module_variables(kind)):
         return {name for name in named if is_label(name, attributes[name])}
     stored = {name.lstrip("_") for name in _all_attributes(value)}
     if all(name in stored or is_setting(name) for name, is_required in parameters.items() if is_required):
@@ -272,84 +170,41 @@ def identifying_parts(value: Any) -> dict[str, Any]:
     return {name: it for name, it in parts.items() if not is_client(value) or is_label(name, it)}
 
 
-def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None, most: int = _MAX_PARTS) -> Iterator[Any]:
-    """A value and its first parts, breadth first."""
+def _walk(value: Any, skips: Callable[[Any], bool] | None) -> Iterator[Any]:
+    """A value and its first identifying parts, breadth first."""
     found, opened = [value], set()
     for it in found:
         if skips is not None and skips(it):
             continue
         yield it
-        if type(it) in SCALARS or len(found) == most or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
+        is_full = len(found) == _MAX_PARTS
+        if type(it) in SCALARS or is_full or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
             continue
         # Another thread may be changing it, and a jar of cookies may refuse to list them.
         with contextlib.suppress(Exception):
-            # Without a limit, a collection that contains itself would never end.
-            if most > _MAX_PARTS or not isinstance(it, COLLECTIONS):
-                opened.add(id(it))
             if isinstance(it, COLLECTIONS):
                 parts = it.values() if isinstance(it, Mapping) else it
             else:
-                parts = [part for _, part in sorted((parts_of(it) or {}).items())]
-            found += itertools.islice(parts, most - len(found))
+                opened.add(id(it))
+                parts = [part for _, part in sorted(identifying_parts(it).items())]
+            found += itertools.islice(parts, _MAX_PARTS - len(found))
 
 
-def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None, most: int = _MAX_PARTS) -> list[Any]:
-    """JSON for the first parts of a value. `parts_of` opens objects, and `skips` leaves some out."""
+def sketch(value: Any, skips: Callable[[Any], bool] | None = None) -> list[Any]:
+    """JSON for the first identifying parts of a value. `skips` leaves some out."""
     if type(value) in SCALARS:
         return [value]
     forms: list[Any] = []
-    for it in _walk(value, parts_of, skips, most):
+    for it in _walk(value, skips):
         if type(it) in SCALARS:
             forms.append(it)
         elif isinstance(it, _TEXTS):
             forms.append(str(it))
         elif isinstance(it, set | frozenset):
-            forms.append(sorted(str(part) for part in list(it) if type(part) in SCALARS) if len(it) < most else len(it))
+            is_small = len(it) < _MAX_PARTS
+            forms.append(sorted(str(part) for part in list(it) if type(part) in SCALARS) if is_small else len(it))
         elif isinstance(it, COLLECTIONS):
             forms.append([len(it)])
         elif isinstance(it, bytes | bytearray):
             forms.append(zlib.crc32(it))
-        elif most > _MAX_PARTS and (checksum := array_checksum(it)) is not None:
-            forms.append(checksum)
     return forms
-
-
-def progress_of(value: Any) -> Any:
-    """Changes when a counter, a random generator, a hash or a queue of data is used. None for any other object."""
-    if type(value) is itertools.count:
-        return repr(value)
-    if type(value) is random.Random or (type(value).__module__.startswith("numpy.random.") and not callable(value)):
-        return zlib.crc32(pickle.dumps(value))
-    if isinstance(value, queue.SimpleQueue):
-        return value.qsize()
-    if type(value).__module__ in _HASH_MODULES and hasattr(value, "digest"):
-        return (value.digest() if value.digest_size else value.digest(16)).hex()
-    if isinstance(value, queue.Queue | asyncio.Queue):
-        # A queue of other objects is a pool of resources.
-        items = list(getattr(value, "queue", None) or getattr(value, "_queue", ()))
-        return [id(it) for it in items if type(it) in SCALARS or isinstance(it, COLLECTIONS) or fields_of(it) is not None]
-    return None
-
-
-def _unsaved_state(value: Any) -> dict[str, Any]:
-    """The only state of a library's object that is watched."""
-    state: dict[str, Any] = {"content": writes} if (writes := _unsaved_writes(value)) else {}
-    if (progress := progress_of(value)) is not None:
-        state["content"] = progress
-    if is_client(value) and inspect.getattr_static(value, "headers", None) is not None:
-        state["headers"] = getattr(value, "headers", None)
-    return state
-
-
-def _unsaved_writes(value: Any) -> int:
-    """Changes with each write that a replay would lose: to a buffer, a file that it truncates, or an open transaction."""
-    # It may be closed, or belong to another thread.
-    with contextlib.suppress(Exception):
-        if isinstance(value, io.StringIO | io.BytesIO):
-            return hash(value.getvalue())
-        if isinstance(value, io.IOBase) and "w" in getattr(value, "mode", ""):
-            return value.tell()
-        connection = value.connection if hasattr(type(value), "fetchone") else value
-        if hasattr(type(connection), "total_changes") and connection.in_transaction:
-            return int(connection.total_changes)
-    return 0

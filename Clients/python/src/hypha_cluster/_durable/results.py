@@ -69,9 +69,11 @@ def deterministic(parse: Callable[[Any], T], value: Any) -> T:
 
 def fields_of(value: Any) -> dict[str, Any] | None:
     """The fields of a Pydantic model or a dataclass."""
-    return _fields(value) if _is_model(type(value)) else None
+    kind: type = type(value)
+    return _fields(value) if _is_model(kind) else None
 
 
+@functools.lru_cache(maxsize=1024)
 def _is_model(kind: type) -> bool:
     return pydantic.BaseModel in kind.__mro__ or dataclasses.is_dataclass(kind)
 

@@ -250,6 +250,8 @@ class Step:
         started_at = timestamp(self._engine.settings.clock())
         engine, history = self._engine, self._engine.history
         watch = Watch(self._invocation, outer)
+        if problem := self._invocation.formless_argument():
+            engine.stop(f"{pending.name} {problem}", pending.name)
         is_known = pending.name in history.reset or pending.name in history.parents
         may_repeat = history.inherited > 0 and (is_known or not engine.has_tried_step)
         try:

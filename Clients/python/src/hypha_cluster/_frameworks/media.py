@@ -1,7 +1,7 @@
 """Prepares a framework's plain values for storage.
 
-Long base64 texts become bytes, which are stored as blobs, so an image is stored only once. Numbers and texts that JSON
-cannot represent are escaped.
+Long base64 texts become bytes, which are stored as blobs, so an image is stored only once. Values that JSON cannot
+represent, such as NaN or an array, are escaped.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ def pack(plain: Any) -> Any:
 
 
 def _pack_scalar(value: Any) -> Any:
-    if _codecs.is_odd_scalar(value):
-        return {_ESCAPED: _codecs.encode(value)}
+    if _codecs.needs_codec(value):
+        return {_ESCAPED: pack(_codecs.encode(value))}
     return _pack_text(value) if isinstance(value, str) and len(value) >= _MIN_LENGTH else value
 
 
@@ -47,7 +47,7 @@ def unpack(plain: Any) -> Any:
     if not isinstance(plain, dict):
         return plain
     if _ESCAPED in plain:
-        return _codecs.decode(plain[_ESCAPED])
+        return _codecs.decode(unpack(plain[_ESCAPED]))
     if isinstance(plain.get(_MARK), bytes):
         return plain["prefix"] + base64.b64encode(plain[_MARK], plain["alphabet"].encode()).decode()
     return {name: unpack(it) for name, it in plain.items()}

@@ -5,16 +5,15 @@ A *root* is the context object of a run, one of the function's `variables`, or a
 A *change* assigns or deletes a part, or replaces the end of a list. Parallel tools share one baseline, which each outcome
 advances. So the changes apply in the order of the journal, whichever tool has made them.
 
-As for other steps, global objects, clients, most objects of libraries and `__transient__` attributes count as external
-services. So do the parts of global objects, which other executions may have changed since.
+A library's object is compared by its form, and a change inside it cannot be restored. As for other steps, global objects,
+resources and `__transient__` attributes count as external services. So do the objects of the frameworks, and the parts of
+global objects, which other executions may have changed since.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-import copy
-import enum
 import functools
 import gc
 import inspect
@@ -26,8 +25,9 @@ from typing import Any, NamedTuple
 
 import pydantic
 
-from .._codecs import array_checksum
-from .._durable import objects, results
+from .._codecs import is_array
+from .._durable import objects, results, stacks
+from .._durable.forms import NO_STATE, Forms, Kind, kind_of
 from .._durable.interface import Settings
 from .._storable import UndeclaredClass
 from .._values import substitute
@@ -36,7 +36,7 @@ from .._version import is_installed, is_of_library
 logger = logging.getLogger("hypha_cluster")
 
 Change = dict[str, Any]
-#: These are compared with a copy, and refilled as a whole.
+#: These are compared by their form, and refilled as a whole.
 _BAGS = (set, collections.deque, bytearray)
 _CACHED_FUNCTION = type(functools.cache(len))
 _CONTENTS = "cell_contents"
@@ -50,7 +50,8 @@ class _Node(NamedTuple):
     value: Any
     #: By key, index or attribute; None for a value that is not opened.
     parts: dict[Any, _Node] | None = None
-    content: Any = None
+    #: The digest of a value that is not opened. For formless data it equals no other, because that may have changed.
+    content: object = None
 
 
 @functools.lru_cache(maxsize=1)
@@ -70,10 +71,11 @@ def _parts(value: Any, package: str) -> dict[Any, Any] | None:
         return {}
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
-    if objects.is_opaque(value) or isinstance(value, enum.Enum) or inspect.isroutine(value):
+    if objects.is_opaque(value) or isinstance(value, _BAGS):
         return None
-    is_own = not is_of_library(kind) or kind.__module__.partition(".")[0] == package
-    if kind is not SimpleNamespace and not (is_own or results.fields_of(value) is not None):
+    category = kind_of(kind, frozenset([package]))
+    is_own_mapping = category is Kind.COLLECTION and not is_of_library(kind)
+    if category not in (Kind.OWN, Kind.RECORD) and not is_own_mapping:
         return None
     attributes = objects.attributes_of(value).items()
     return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
@@ -88,6 +90,7 @@ class _Extent:
         # The application may itself be installed.
         is_plain = isinstance(root, (CellType, SimpleNamespace, *objects.COLLECTIONS))
         self.package = package if is_plain else type(root).__module__.partition(".")[0]
+        self.forms = Forms(frozenset([package]), self._globals)
 
     def excludes(self, value: Any) -> bool:
         return type(value) in results.SCALARS or id(value) in self._globals or _is_service(value, self._root)
@@ -106,20 +109,24 @@ class _Extent:
         return parts
 
 
-def _snapshot(root: Any, package: str) -> _Node:
-    extent = _Extent(root, package)
+def _content(value: Any, forms: Forms) -> object:
+    if stacks.is_framework_object(value) or forms.kind(value) is Kind.FUNCTION:
+        return None
+    forms.formless.clear()
+    digest = forms.digest(value)
+    return object() if forms.formless else digest
+
+
+def _snapshot(root: Any, extent: _Extent) -> _Node:
     nodes: dict[int, _Node] = {}
     unopened: list[tuple[dict[Any, _Node], dict[Any, Any]]] = []
 
     def node(value: Any) -> _Node:
         if extent.excludes(value):
             return _Node(value)
-        if isinstance(value, _BAGS):
-            return _Node(value, content=copy.copy(value))
         if id(value) not in nodes:
             if (parts := _parts(value, extent.package)) is None:
-                checksum = array_checksum(value)
-                return _Node(value, content=objects.progress_of(value) if checksum is None else checksum)
+                return nodes.setdefault(id(value), _Node(value, content=_content(value, extent.forms)))
             nodes[id(value)] = _Node(value, children := dict[Any, _Node]())
             unopened.append((children, parts))
         return nodes[id(value)]
@@ -158,11 +165,13 @@ def _kept_by(value: Any, package: str) -> list[Any]:
 
 
 def _is_filled(value: Any) -> bool:
-    return isinstance(value, _BAGS) or array_checksum(value) is not None
+    return isinstance(value, _BAGS) or is_array(value)
 
 
 def _is_service(value: Any, root: Any = None) -> bool:
-    return objects.is_client(value) and (value is not root or is_of_library(type(value)))
+    """A buffer or an image is a context manager too."""
+    is_client = objects.is_client(value) and Forms(frozenset()).kind(value) is not Kind.LIBRARY
+    return is_client and (value is not root or is_of_library(type(value)))
 
 
 def _is_same(old: Any, new: Any) -> bool:
@@ -176,7 +185,7 @@ def _differences(before: _Node, after: _Node, skipped: Collection[int] = ()) -> 
         if id(new.value) in seen or id(new.value) in skipped:
             continue
         seen.add(id(new.value))
-        if old.content != new.content:
+        if new.content not in (old.content, NO_STATE):
             yield "fill", path, list(new.value) if isinstance(new.value, _BAGS) else new.value
         if old.parts is None or new.parts is None:
             continue
@@ -201,18 +210,21 @@ class State:
         self.root, self._settings, self._package = root, settings, settings.package
         self._steps: set[object] = set()
         self._baseline = _Node(root)
+        #: That of the baseline, while a step is running.
+        self._extent: _Extent | None = None
         #: By the name of a step, the places whose restored change was recorded while it was running.
         self._contested: dict[str, set[str]] = {}
 
     def watch(self, step: object) -> None:
         if not self._steps:
-            self._baseline = _snapshot(self.root, self._package)
+            self._extent = _Extent(self.root, self._package)
+            self._baseline = _snapshot(self.root, self._extent)
         self._steps.add(step)
 
     def unwatch(self, step: object) -> None:
         self._steps.discard(step)
         if not self._steps:
-            self._baseline = _Node(self.root)
+            self._baseline, self._extent = _Node(self.root), None
 
     @property
     def watchers(self) -> list[object]:
@@ -224,7 +236,9 @@ class State:
 
     def changes(self, label: str, *, advance: bool) -> list[Change]:
         """The label of a context object is empty."""
-        present = _snapshot(self.root, self._package)
+        extent = _Extent(self.root, self._package)
+        extent.forms = (self._extent or extent).forms
+        present = _snapshot(self.root, extent)
         differences = list(_differences(self._baseline, present))
         if differences:
             differences = list(_differences(self._baseline, present, _shared_objects(self._settings)))
@@ -235,6 +249,8 @@ class State:
     def _encode(self, label: str, action: str, path: list[Any], value: Any) -> Change:
         keys = (path[:-1] if action == "splice" else path)[isinstance(self.root, CellType) :]
         place = ".".join(map(str, [label or type(self.root).__name__, *keys]))
+        if action == "fill" and not isinstance(value, list) and not is_array(value):
+            return {"place": place, "action": "lost"}
         try:
             plain, metadata = results.encode([path, value], Any)
             results.decode(substitute(plain, lambda it: it), metadata, Any, (type(self.root),))

@@ -18,6 +18,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
 from .._durable import objects, stacks
+from .._durable.holdings import Holdings
 from .._durable.results import SCALARS
 from .._durable.scope import Names, Scope
 from .._durable.signals import current_owner
@@ -110,7 +111,7 @@ def held_variables(tools: Iterable[Any], scope: Scope) -> dict[str, Any]:
     owners = dict.fromkeys(_owners(scope.names))
     frames = [it for owner in owners for it in _stack(owner) if search.is_own(it.f_globals)]
     values = {str(index): it.value for index, it in enumerate(found) if type(it.value) not in SCALARS}
-    held = objects.Holdings(frames, root, values).held
+    held = Holdings(frames, root, values).held
     variables: dict[str, Any] = {}
     for index, it in enumerate(found):
         is_held = str(index) in held or any(it.user and _declares(frame.f_code, *it.user) for frame in frames)

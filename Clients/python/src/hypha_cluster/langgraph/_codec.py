@@ -45,12 +45,21 @@ def short_digest(value: Any) -> str:
 
 
 def _message_fields(message: BaseMessage) -> dict[str, Any]:
-    return {key: it for key, it in (vars(message) | (message.model_extra or {})).items() if it or key not in _OPTIONAL}
+    return {key: it for key, it in (vars(message) | (message.model_extra or {})).items() if key not in _OPTIONAL or it}
 
 
 def is_encoded_as(message: BaseMessage, plain: Any) -> bool:
-    """Much faster than encoding it. It misses the messages that contain other types than those of JSON."""
-    return type(plain) is dict and plain.get("value") == _message_fields(message) and plain.get("$") == "message"
+    """Faster than encoding it. It misses the messages that contain other types than those of JSON."""
+    return type(plain) is dict and plain.get("$") == "message" and _is_same(plain["value"], _message_fields(message))
+
+
+def _is_same(plain: Any, value: Any) -> bool:
+    """With `==`, an array would compare its elements, and 1.0 would pass for 1."""
+    if (kind := type(plain)) is not type(value):
+        return False
+    if kind is dict:
+        return plain.keys() == value.keys() and all(map(_is_same, map(plain.get, value), value.values()))
+    return len(plain) == len(value) and all(map(_is_same, plain, value)) if kind is list else bool(plain == value)
 
 
 def _model_class(name: str, base: type[BaseModel]) -> Any:

@@ -9,19 +9,16 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn, TypeVar, cast
 
 from .._durable import results
 from .._durable.retry import Retry
+from .._durable.scope import current_scope
 from .._durable.spans import SpanType
 from .._frameworks import AgentRun, Span
-from .._storable import UndeclaredClass
-from .._values import to_plain
-
-logger = logging.getLogger("hypha_cluster")
+from .._values import _fields, _walk, to_plain
 
 T = TypeVar("T")
 
@@ -91,10 +88,36 @@ class Recorder:
         async def perform(span: Span) -> Any:
             value, notes = await body(span)
             fresh.append(value)
-            return _encode(value) | notes
+            record = _encode(value)
+            if "unstored" in record:
+                current_scope.get().engine.note_unstored(f"the result of {name} cannot be stored: {record['unstored']}")
+            return record | notes
 
         record = await self.step(type, name, perform, context=self.context, variables=self.run.variables(code), **options)
-        return fresh[-1] if fresh else _decode(record, name), record
+        return fresh[-1] if fresh else self._replayed(record, name, options.get("key")), record
+
+    def _replayed(self, record: dict[str, Any], name: str, key: object) -> Any:
+        try:
+            return _decode(record)
+        except ValueError as error:
+            # The releases before 0.5.0 have recorded a text alone, for work that has to finish.
+            if "unstored" in record or "text" not in record:
+                self._require_acceptance(f"{self.run.name}/{name}:{key}", str(error))
+            return _Text(record.get("text", str(record.get("output"))), name)
+
+    def _require_acceptance(self, place: str, problem: str) -> None:
+        engine = current_scope.get().engine
+        with engine.lock:
+            if place in engine.history.accepted_arguments:
+                return
+            if engine.history.is_accepting:
+                engine.accept(arguments={place: "text"})
+                return
+        engine.stop(
+            f"a replay cannot rebuild the result of {place}: {problem}. Return plain data or a text, or call register_codec "
+            "for its class. To continue with only its text, resume or retry with --accept",
+            code="mismatch",
+        )
 
 
 def recorded(
@@ -117,7 +140,7 @@ def recorded(
 
 
 class _Text:
-    """Replaces an object that a replay cannot rebuild. A model receives only the text of a tool's result anyway."""
+    """Replaces an object that a replay cannot rebuild, if an operator accepts that. A model receives only its text."""
 
     def __init__(self, text: str, source: str) -> None:
         self._text, self._source = text, source
@@ -132,27 +155,33 @@ class _Text:
         )
 
 
+def _classes(value: Any) -> set[tuple[str, ...]]:
+    """The names of the classes in a value, each with those of the attributes that are not its fields."""
+
+    def describe(part: Any) -> tuple[str, ...]:
+        others = getattr(part, "__dict__", {}).keys() - _fields(part).keys() if results.fields_of(part) is not None else ()
+        return type(part).__name__.partition("[")[0], *sorted(it for it in others if not hasattr(type(part), it))
+
+    return {describe(it) for it in _walk(value) if type(it) not in results.SCALARS}
+
+
 def _encode(value: Any) -> dict[str, Any]:
-    # Converting an iterator would consume it.
-    if not isinstance(value, Iterator):
-        with contextlib.suppress(Exception):
-            plain, form = results.encode(value, Any)
-            if not form:
-                return {"output": plain}
-            try:
-                results.decode(to_plain(plain), form, Any)
-            except UndeclaredClass as error:
-                logger.warning("a replay will have only the text of a result: %s", error)
-                return {"output": plain, "form": form, "text": str(value)}
-            return {"output": plain, "form": form}
-    return {"text": str(value)}
-
-
-def _decode(record: dict[str, Any], source: str) -> Any:
-    if "output" not in record:
-        return _Text(record["text"], source)
+    """The first run continues with the value itself, so a copy that lacks something does not count."""
+    record: dict[str, Any] = {}
     try:
-        return results.decode(record["output"], record["form"], Any) if "form" in record else record["output"]
-    except ValueError:
-        # A deployment has changed its class, or that is not declared.
-        return _Text(record.get("text", str(record["output"])), source)
+        plain, form = results.encode(value, Any)
+        record = {"output": plain} | ({"form": form} if form else {})
+        if _classes(_decode(record | {"output": to_plain(plain)})) != _classes(value):
+            record = {}
+            raise TypeError(f"a copy of a {type(value).__name__} would lose a class or an attribute")
+    except Exception as error:
+        # A deployment can still declare its class.
+        return record | {"text": str(value), "unstored": str(error)}
+    return record
+
+
+def _decode(record: dict[str, Any]) -> Any:
+    """Raises ValueError."""
+    if "output" not in record:
+        raise ValueError(record.get("unstored"))
+    return results.decode(record["output"], record["form"], Any) if "form" in record else record["output"]

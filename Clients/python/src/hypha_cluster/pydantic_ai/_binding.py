@@ -16,11 +16,12 @@ from typing import Any
 from pydantic_ai import UserError
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.capabilities import CombinedCapability
-from pydantic_ai.durable_exec import JSON_CODEC, BaseDurabilityCapability, DurabilityEngineSpec, DurableOperationBackend
+from pydantic_ai.durable_exec import BaseDurabilityCapability, DurabilityEngineSpec, DurableOperationBackend
 from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, ExternalToolset, FunctionToolset, WrapperToolset
 
 from ..errors import Cancelled, NonRetryableError
+from ._codec import Codec
 
 Toolset = AbstractToolset[Any]
 
@@ -28,8 +29,8 @@ ENGINE = DurabilityEngineSpec(
     engine_name="Hypha",
     durable_unit_noun="step",
     durable_container_noun="execution",
-    codec=JSON_CODEC,
-    serialization_failure=lambda error: NonRetryableError(f"the step has run, but its result has no JSON form: {error}"),
+    codec=Codec(),
+    serialization_failure=lambda error: NonRetryableError(f"the step has run, but its result has no stored form: {error}"),
     # A failed connection to an MCP server is then tried again, and a replay does not connect.
     toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
     cancellation_error_types=(Cancelled,),

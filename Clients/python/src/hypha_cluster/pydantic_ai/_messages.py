@@ -9,6 +9,7 @@ from pydantic_ai import messages as ai
 from .._client import AsyncClient
 from .._frameworks import Change, History
 from .._sync import Client
+from ._codec import to_json
 
 
 async def stored_messages(conversation_id: str, client: Client | AsyncClient | None = None) -> list[ai.ModelMessage]:
@@ -17,7 +18,7 @@ async def stored_messages(conversation_id: str, client: Client | AsyncClient | N
 
 
 def as_change(messages: list[ai.ModelMessage]) -> Change:
-    return {"items": ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json")}
+    return {"items": to_json(ai.ModelMessagesTypeAdapter, messages)}
 
 
 def prompt_text(content: str | Sequence[ai.UserContent] | None) -> str:
