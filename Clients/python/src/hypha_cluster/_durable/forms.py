@@ -41,7 +41,7 @@ ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
 #: The digest of a resource of which nothing can be seen.
 NO_STATE = ""
 #: With one of these methods, an object stands for something outside the function, unless it also hands out its content.
-_RESOURCE_METHODS = ("__aenter__", "__await__", "acquire", "connect", "fileno", "qsize", "wait")
+_RESOURCE_METHODS = ("__aenter__", "__await__", "acquire", "connect", "fileno", "invoke", "qsize", "wait")
 _CONTENT_METHODS = ("getvalue", "__array__", "__array_interface__")
 _SIZE_METHODS = ("__len__", "__next__", "__anext__", *_CONTENT_METHODS)
 #: With one of these, an object without a form is data. Others, such as a private key, are handles that never change.
