@@ -188,7 +188,7 @@ export class Attempt {
   }
 
   /**
-   * Sends log lines and output in order. A repeated line does no harm, but repeated output would change the text.
+   * Sends log lines and output in order. Neither has an id, so a node could not recognize a repetition.
    * @param {"log" | "output"} verb
    * @param {object | Promise<object>} fields
    */
@@ -196,7 +196,7 @@ export class Attempt {
     const ready = Promise.resolve(fields).catch(this.#warn);
     const send = async () => {
       const body = await ready;
-      if (body) await this.#report(verb, body, { idempotent: verb === "log", ack: "local" });
+      if (body) await this.#report(verb, body, { idempotent: false, ack: "local" });
     };
     this.#outbox = this.#outbox.then(send).catch(this.#warn);
   }

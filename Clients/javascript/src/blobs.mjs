@@ -79,15 +79,17 @@ export class Blobs {
     if (IS_BROWSER) whole ??= new Blob(await collect(read()));
     const request = { method: "POST", mediaType, ack, signal, timeoutMs: RESPONSE_MS, isTransfer: true };
     const path = withQuery("/api/blobs", { digest });
-    /** @param {string} node */
-    const attempt = (node) =>
-      this.#transport.exchange(node, path, { ...request, body: whole ?? read() }).catch((error) => {
+    // A node that refuses an upload may have consumed a part of its stream.
+    const isRepeatable = Boolean(whole) || typeof data === "function";
+    /** @type {(node: string, prefersPeer: boolean) => Promise<import("./peers.mjs").Reply>} */
+    const attempt = (node, prefersPeer) =>
+      this.#transport.exchange(node, path, { ...request, prefersPeer: prefersPeer && isRepeatable, body: whole ?? read() }).catch((error) => {
         last.error = error;
         throw last.readError ?? error;
       });
     while (this.#uploads.size >= this.#maxUploads) await Promise.race(this.#uploads).catch(() => {});
     /** @type {Promise<{ json: API.BlobReference }>} */
-    const running = this.#transport.failover(attempt, { signal }).finally(() => this.#uploads.delete(running));
+    const running = this.#transport.preferPeer({ method: "POST", path }, attempt, { signal }).finally(() => this.#uploads.delete(running));
     this.#uploads.add(running);
     return { ...(await running).json, media_type: mediaType, ...(name && { name }) };
   }

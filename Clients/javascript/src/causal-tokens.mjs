@@ -13,6 +13,11 @@ export class CausalTokens {
     return [...this.#issuers.keys()];
   }
 
+  /** @param {string} node */
+  forget(node) {
+    for (const [token, issuer] of this.#issuers) if (issuer === node) this.#issuers.delete(token);
+  }
+
   /**
    * Keeps the token of a response. That of a read covers all sent ones, and that of a write covers those of its node.
    * @param {Headers} headers

@@ -80,10 +80,10 @@ export class Chat {
 
   /** @type {API.Chat["say"]} */
   async say(content, options = {}) {
-    const { to, private: isPrivate, messageType, metadata, ...unknown } = options;
+    const { id = newId(), to, private: isPrivate, messageType, metadata, ...unknown } = options;
     refuseUnknownOptions("say", unknown);
     const stored = await this.#blobs.store(content);
-    const message = { id: newId(), content: stored, to, is_private: isPrivate, message_type: messageType, metadata };
+    const message = { id, content: stored, to, is_private: isPrivate, message_type: messageType, metadata };
     /** @param {number} [token] */
     const send = (token) => this.#routes.send("POST", "/messages", { ...message, token });
     const sent = await (isPrivate ? send() : this.#turn.withToken(send));

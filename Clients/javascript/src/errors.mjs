@@ -1,7 +1,4 @@
-/** With these codes, a node has not executed the request. */
-export const DECLINED = [
-  "unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout", "rate_limited",
-];
+import { RETRY_TABLE } from "./retry-table.mjs";
 
 /** The next step for each `reason` of an error. It replaces the node's advice, which is written for users of HTTP. */
 const ADVICE = new Map([
@@ -67,6 +64,11 @@ export class UntrustedCertificate extends Error {
   }
 }
 
+/** A warning for `onError`: acknowledged writes have only one copy, at a node without a peer. */
+export class SingleCopy extends Error {
+  name = "SingleCopy";
+}
+
 /** @implements {API.EventsMissed} */
 export class EventsMissed extends Error {
   name = "EventsMissed";
@@ -109,14 +111,22 @@ export const hasStatus = (error, ...statuses) => error instanceof APIError && st
 export const hasReason = (error, ...reasons) => error instanceof APIError && reasons.includes(error.reason ?? "");
 
 /**
+ * The row of an error in the table of docs/reference/retries.md, which all clients follow.
+ * @param {unknown} error
+ */
+export function retryRule(error) {
+  const names = error instanceof APIError ? [error.reason ?? "", error.code, `HTTP ${error.status}`] : [];
+  if (error instanceof ClusterUnreachable) names.push(error.maybeExecuted ? "no response" : "no connection");
+  return RETRY_TABLE[names.find((name) => Object.hasOwn(RETRY_TABLE, name)) ?? "any other error"];
+}
+
+/**
  * Whether the request may succeed later, or at another node.
  * @param {unknown} error
  * @returns {boolean}
  */
 export function isTransient(error) {
-  if (!(error instanceof APIError)) return error instanceof ClusterUnreachable;
-  if (error.reason === "larger_than_rate_limit") return false;
-  return [...DECLINED, "ack_timeout"].includes(error.code) || (hasStatus(error, 502, 503) && error.code !== "blob_lost");
+  return retryRule(error).wait !== "never";
 }
 
 /**

@@ -1,7 +1,9 @@
 import { Activities } from "./activities.mjs";
 import { CausalTokens } from "./causal-tokens.mjs";
-import { APIError, ClusterUnreachable, DECLINED, UntrustedCertificate, isTransient } from "./errors.mjs";
+import { APIError, ClusterUnreachable, SingleCopy, UntrustedCertificate, retryRule } from "./errors.mjs";
+import { Peers } from "./peers.mjs";
 import { platform } from "./platform.mjs";
+import { FIRST_PAUSE_MS, LONGEST_PAUSE_MS } from "./retry-table.mjs";
 import { currentTraceparent } from "./trace.mjs";
 import { findParts, isBinary, toPlain } from "./values.mjs";
 import { POLL_MS, onAbort, sleep, unlessAborted } from "./waiting.mjs";
@@ -19,6 +21,8 @@ const UNTRUSTED = /SELF_SIGNED_CERT|UNABLE_TO_GET_ISSUER_CERT|UNABLE_TO_VERIFY_L
  * @typedef {Required<Omit<API.ClientOptions, "agent" | "token" | "ack">> & API.ClientOptions} Settings
  * @typedef {{ idempotent?: boolean, retryTimeoutMs?: number, signal?: AbortSignal }} RetryOptions
  * @typedef {{ method?: string, body?: any, signal?: AbortSignal, timeoutMs: number, isTransfer?: boolean }} Outgoing
+ * @typedef {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string, prefersPeer?: boolean }} Exchange
+ * @typedef {import("./peers.mjs").Reply} Reply
  * @typedef {object} RequestOptions
  * @property {API.Params} [params]
  * @property {API.ClientOptions["ack"]} [ack]
@@ -49,7 +53,7 @@ export function withQuery(path, params = {}) {
   return String(query) ? path + (path.includes("?") ? "&" : "?") + query : path;
 }
 
-/** Sends requests to one node until that fails, and then to the next. */
+/** Sends requests to one node until that fails or has no peer, and then to another. */
 export class Transport {
   activities = new Activities();
   #tokens = new CausalTokens();
@@ -71,6 +75,15 @@ export class Transport {
     const addresses = nodes.map((node) => node.trim().replace(/\/+$/, ""));
     this.#nodes = addresses.map((node) => (node.includes("://") ? node : `http://${node}`));
     this.settings = settings;
+    this.peers = new Peers({
+      nodes: () => this.#nodes,
+      move: (from, to) => this.leave(from, to),
+      forgetTokens: (node) => this.#tokens.forget(node),
+      sendOnce: (node, { method, path, body }, tokens) => {
+        return this.#exchange(node, path, { method, body, mediaType: body && "application/json", timeoutMs: RESPONSE_MS }, tokens);
+      },
+      warn: (error) => settings.onError(error),
+    });
   }
 
   /** The name of the client's agent, or else of its token's holder, if that is known. */
@@ -103,12 +116,16 @@ export class Transport {
   }
 
   /**
-   * Moves to the next node, unless a concurrent request has already left `node`.
+   * Moves to another node, by default the next, unless a concurrent request has already left `node`.
    * @param {string} node
    */
-  leave(node) {
+  leave(node, to = this.#nodes[1]) {
     if (this.#nodes[0] !== node || this.#nodes.length === 1) return;
-    this.#nodes = [...this.#nodes.slice(1), node];
+    const index = this.#nodes.indexOf(to, 1);
+    this.#nodes = [...this.#nodes.slice(index), ...this.#nodes.slice(0, index)];
+    if (this.peers.singleCopies.hasIrreplaceable(node)) {
+      this.settings.onError(new SingleCopy(`only ${node} has some writes that cannot be sent again; they are lost unless it returns`));
+    }
     for (const listener of this.#moveListeners) listener();
   }
 
@@ -122,7 +139,7 @@ export class Transport {
   }
 
   /**
-   * Tries one node after another. A request that is not idempotent is repeated only if no node can have executed it.
+   * Runs `attempt` until it succeeds, as the table of retries says (`retryRule`).
    * @template T
    * @param {(node: string) => Promise<T>} attempt
    * @param {RetryOptions} options
@@ -130,10 +147,12 @@ export class Transport {
    */
   async failover(attempt, { idempotent = true, retryTimeoutMs = this.settings.retryTimeoutMs, signal }) {
     const deadline = Date.now() + retryTimeoutMs;
-    for (let failures = 0, untrusted = 0, pauseMs = 50, maybeExecuted = false; ; ) {
+    for (let failures = 0, untrusted = 0, pauseMs = FIRST_PAUSE_MS, maybeExecuted = false; ; ) {
       signal?.throwIfAborted();
       const node = this.#nodes[0];
       try {
+        const resending = this.peers.resend(node);
+        await (signal ? unlessAborted(resending, signal) : resending);
         return await attempt(node);
       } catch (error) {
         signal?.throwIfAborted();
@@ -141,20 +160,53 @@ export class Transport {
           this.leave(node);
           continue;
         }
-        if (!isTransient(error)) throw error;
-        const { code = "", retryAfterMs } = error instanceof APIError ? error : { code: undefined, retryAfterMs: 0 };
-        if (error instanceof ClusterUnreachable) error.maybeExecuted = maybeExecuted ||= error.maybeExecuted;
-        else maybeExecuted ||= !DECLINED.includes(code);
-        // The node is healthy if it waits for others or limits the caller's rate.
-        const isHealthy = ["rate_limited", "ack_timeout"].includes(code);
-        if (!isHealthy) this.leave(node);
-        const hasTriedAll = isHealthy || ++failures % this.#nodes.length === 0;
+        const { mayHaveRun, changesNode, wait } = retryRule(error);
+        if (wait === "never") throw error;
+        maybeExecuted ||= mayHaveRun;
+        if (error instanceof ClusterUnreachable) error.maybeExecuted = maybeExecuted;
+        if (changesNode) {
+          this.leave(node);
+          failures += 1;
+        }
+        const hasTriedAll = !changesNode || failures >= this.#nodes.length;
         if ((maybeExecuted && !idempotent) || (hasTriedAll && Date.now() >= deadline)) throw error;
-        if (!hasTriedAll) continue;
-        const backoffMs = Math.min(pauseMs * (0.5 + Math.random() / 2), Math.max(0, deadline - Date.now()));
-        await sleep((isHealthy && retryAfterMs) || backoffMs, signal);
-        pauseMs = Math.min(pauseMs * 2, 1_600);
+        if (changesNode && failures % this.#nodes.length !== 0) continue;
+        const wantedMs = (wait === "retryAfter" && error instanceof APIError && error.retryAfterMs) || 0;
+        await sleep(Math.min(wantedMs + pauseMs * (0.5 + Math.random() / 2), Math.max(0, deadline - Date.now())), signal);
+        pauseMs = Math.min(pauseMs * 2, LONGEST_PAUSE_MS);
       }
+    }
+  }
+
+  /**
+   * Like `failover`, but avoids a node without a peer.
+   * @param {import("./single-copies.mjs").Write} write
+   * @param {(node: string, prefersPeer: boolean) => Promise<Reply>} attempt
+   * @param {RetryOptions} options
+   * @returns {Promise<Reply>}
+   */
+  async preferPeer(write, attempt, { idempotent = true, retryTimeoutMs = this.settings.retryTimeoutMs, signal }) {
+    const deadline = Date.now() + retryTimeoutMs;
+    const wantsPeer = (this.settings.ack ?? "peer") === "peer" && (write.method !== "GET" || this.#nodes.length > 1);
+    /** @type {string | undefined} */
+    let refusedBy;
+    /** @param {string} node */
+    const attemptAt = async (node) => {
+      const mayBeAlone = refusedBy !== undefined || this.peers.singleCopies.accepts(node);
+      try {
+        const reply = await attempt(node, wantsPeer && !mayBeAlone);
+        if (wantsPeer) this.peers.note({ ...write, idempotent }, node, reply, mayBeAlone);
+        return reply;
+      } catch (error) {
+        if (mayBeAlone || !(error instanceof APIError && error.code === "unavailable" && error.field === "Prefer")) throw error;
+        refusedBy = node;
+        return null;
+      }
+    };
+    for (;;) {
+      const reply = await this.failover(attemptAt, { idempotent, retryTimeoutMs: deadline - Date.now(), signal });
+      if (reply) return reply;
+      await this.peers.seek(refusedBy ?? "");
     }
   }
 
@@ -235,8 +287,8 @@ export class Transport {
    * Makes one attempt at a request, and returns the JSON and the headers of its response.
    * @param {string} node
    * @param {string} path
-   * @param {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string }} request
-   * @returns {Promise<{ json: any, headers: Headers }>}
+   * @param {Exchange} request
+   * @returns {Promise<Reply>}
    */
   async exchange(node, path, request) {
     try {
@@ -250,15 +302,16 @@ export class Transport {
   /**
    * @param {string} node
    * @param {string} path
-   * @param {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string }} request
+   * @param {Exchange} request
    * @param {string[]} sent The causal tokens to send.
-   * @returns {Promise<{ json: any, headers: Headers }>}
+   * @returns {Promise<Reply>}
    */
-  async #exchange(node, path, { ack = this.settings.ack, mediaType, ...request }, sent) {
+  async #exchange(node, path, { ack = this.settings.ack, mediaType, prefersPeer, ...request }, sent) {
     /** @type {Record<string, string>} */
     const headers = { "Hypha-Ack": ack ?? "peer" };
     // A live topic stores nothing, so the default level must not apply to it.
-    if (!ack && path === "/api/events") headers.Prefer = "handling=lenient";
+    const preferences = [!ack && path === "/api/events" && "handling=lenient", prefersPeer && "peer"].filter(Boolean);
+    if (preferences.length) headers.Prefer = preferences.join(", ");
     if (mediaType) headers["Content-Type"] = mediaType;
     if (sent.length) headers["Hypha-Clock"] = sent.join(",");
     const { response, chunks } = await this.open(node, path, { ...request, headers });
@@ -266,7 +319,7 @@ export class Transport {
     let text = "";
     for await (const chunk of chunks) text += decoder.decode(chunk, { stream: true });
     this.#tokens.keep(response.headers, { node, sent, isRead: request.method === "GET" });
-    return { json: text ? JSON.parse(text) : null, headers: response.headers };
+    return { json: text ? JSON.parse(text) : null, status: response.status, headers: response.headers };
   }
 
   /**
@@ -284,7 +337,8 @@ export class Transport {
     const [target, body] = [withQuery(path, params), JSON.stringify(json)];
     const signal = finishesAttempt ? undefined : retry.signal;
     const request = { method, body, mediaType: body && "application/json", ack, timeoutMs, signal };
-    return this.failover((node) => this.exchange(node, target, request), retry);
+    const write = { method, path: target, body };
+    return this.preferPeer(write, (node, prefersPeer) => this.exchange(node, target, { ...request, prefersPeer }), retry);
   }
 
   /**

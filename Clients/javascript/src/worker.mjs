@@ -25,6 +25,8 @@ export async function runWorker(transport, blobs, agents, handler, options = {})
       try {
         if (!isRegistered) await agents.writeManifest({ capabilities, description, clusterConcurrency }, signal);
         isRegistered = true;
+        // The registration has moved the client to a node that has a peer, if there is one.
+        transport.peers.residents.add(running);
         // This poll is short and is never aborted, because a task in a lost response stays claimed until its lease ends.
         const request = { max: concurrency - running.size, wait_ms: 2_000 };
         const claims = await transport.post("/api/tasks/claim", request, { idempotent: false, ack: "local", retryTimeoutMs: 0 });
@@ -44,5 +46,6 @@ export async function runWorker(transport, blobs, agents, handler, options = {})
   } finally {
     end();
     await Promise.all(running);
+    transport.peers.residents.delete(running);
   }
 }

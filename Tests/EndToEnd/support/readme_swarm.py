@@ -31,8 +31,8 @@ def running_agents(directory: Path, logins: dict[str, tuple[str, list[str]]]) ->
 
 
 def swarm(cluster: KeyedCluster, **places: int) -> contextlib.AbstractContextManager[dict[str, subprocess.Popen]]:
-    """Runs agents with tokens of their own. `places` has the index of each one's first node."""
-    return running_agents(cluster.directory, {name: (cluster.token(name), cluster.urls_from(at)) for name, at in places.items()})
+    """Runs agents with tokens of their own. `places` has the index of each one's first node. It fails over to the later ones."""
+    return running_agents(cluster.directory, {name: (cluster.token(name), cluster.urls[at:]) for name, at in places.items()})
 
 
 def expect_messages(client: Client, agents: dict[str, subprocess.Popen], *names: str):

@@ -85,7 +85,7 @@ struct ClientTests {
         #expect(result.status == 201 && result.tick == 17)
         let expected =
             "POST /api/events?x=1 HTTP/1.1\r\nHost: \(server.node.target)\r\nAuthorization: Bearer tX: y\r\n"
-            + "Hypha-Agent: a%20b\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+            + "Hypha-Agent: a%20b\r\nPrefer: peer\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
         #expect(server.requests == [expected])
     }
 
@@ -153,6 +153,36 @@ struct ClientTests {
         let client = makeClient(first, second)
         for method in [Client.Request.Method.put, .get, .get] { try await client.request(method, "/") }
         #expect(second.requests.map { header("Hypha-Clock", in: $0) } == ["write", "read"])
+    }
+
+    @Test(
+        "After a move, a write with one copy is sent again if it has an id and the new node lacks it",
+        arguments: [true, false])
+    func singleCopies(isMissing: Bool) async throws {
+        let alone = try ScriptedServer(connections: 3) {
+            guard header("Prefer", in: $0) == nil else {
+                return [response(503, #"{"code":"unavailable","field":"Prefer"}"#)]
+            }
+            return [response(201, headers: "\nHypha-Ack: mem:1\nHypha-Clock: single")]
+        }
+        let other = try ScriptedServer(connections: 100) {
+            if $0.hasPrefix("GET /health") { return [response(200, #"{"peers_alive":0}"#)] }
+            let isBehind = isMissing && $0.hasPrefix("GET /api/access/me")
+            return [isBehind ? response(503, #"{"code":"clock_not_reached"}"#) : response(200)]
+        }
+        var client = makeClient(alone, other)
+        let warnings = Mutex(0)
+        client.onWarning = { _ in warnings.withLock { $0 += 1 } }
+        let event = Client.Request(.post, "/event", body: ["id": "e"], retry: .idempotent)
+        let created = try await client.send(event)
+        #expect(created.hasOneCopy && warnings.withLock { $0 } == 1)
+        // Keep the client at this node, however long the test has been suspended.
+        client.shared.singleCopies.withLock { $0.accept(alone.node, now: .now + .seconds(1_800)) }
+        try await client.request(.put, "/key", body: ["value": 1])
+        try await client.request(.get, "/next")
+        let paths = other.requests.map { $0.split(separator: " ")[1] }.filter { $0 != "/health" }
+        #expect(paths == (isMissing ? ["/api/access/me", "/event", "/next"] : ["/api/access/me", "/next"]))
+        #expect(warnings.withLock { $0 } == 2)
     }
 
     @Test("A read of the swarm continues without the client's own late write, but waits for an observed clock")

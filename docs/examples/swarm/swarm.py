@@ -26,8 +26,8 @@ async def run_agent(name: str, nodes: list[str], parsers: dict[str, Parser], fil
 async def run_swarm(parsers: dict[str, Parser], files: str) -> None:
     agents = []
     for index, name in enumerate(["ada", "bob", "cy"]):
-        # Each agent starts at a different node, and fails over to the others.
-        nodes = NODES[index:] + NODES[:index]
+        # Each agent starts at a different node, and fails over to the later ones.
+        nodes = NODES[index:]
         agents.append(run_agent(name, nodes, parsers, files))
     await asyncio.gather(*agents)
 

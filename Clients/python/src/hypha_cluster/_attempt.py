@@ -359,8 +359,8 @@ class Attempt:
         while batch := self._next_batch():
             verb, fields = batch
             try:
-                # A repeated line does no harm, but repeated output would change the text.
-                await self.report(verb, fields, idempotent=verb == "log", headers={"Hypha-Ack": "local"})
+                # Neither has an id, so a node could not recognize a repetition.
+                await self.report(verb, fields, idempotent=False, headers={"Hypha-Ack": "local"})
             except APIError as error:
                 if not self.cancelled.is_set():
                     logger.warning("task %s: its %s was refused: %s", self.id, verb, error)

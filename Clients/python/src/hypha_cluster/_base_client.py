@@ -162,7 +162,7 @@ class BaseClient:
             file = File.from_bytes(source, media_type=media_type, name=name)
         # This computes the digest.
         uploaded = await in_thread(self.file, file)
-        await self._transport.failover(lambda node: self._transport.upload(node, file, self._transport.ack))
+        await self._transport.upload(file)
         return uploaded
 
     async def download(self, file: File | Mapping[str, Any] | str, path: str | os.PathLike[str]) -> None:

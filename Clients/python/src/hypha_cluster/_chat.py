@@ -38,13 +38,15 @@ class AsyncChat:
 
     # Messages
 
-    async def say(self, content: Any, *, to: str | None = None, private: bool = False) -> ChatMessage:
+    async def say(self, content: Any, *, to: str | None = None, private: bool = False, id: str | None = None) -> ChatMessage:
         """Sends a text or any other value. With `private`, only the addressee `to` can read it, and it needs no turn.
+
+        Messages with the same `id`, a UUID, count as one, so that you can repeat the call.
 
         Raises `Conflict` if another agent has the turn, or if the agent's turn is over. But inside a `turn` block, it
         takes a revoked turn again, unless that was strict or had reached its `slot` or its `max_messages`.
         """
-        message = {"id": random_id(), "from": await self._client._name(), "content": content}
+        message = {"id": id or random_id(), "from": await self._client._name(), "content": content}
         response = await self._turn.send(message | present(to=to, is_private=private))
         return ChatMessage.model_validate(await self._client._transport.load(response))
 

@@ -32,7 +32,11 @@ from ._file import File
 from ._loading import Loader
 from ._loop import in_thread
 from ._packing import LARGE_BYTES, PackedBody, pack_at_once
+from ._peers import NoPeer, Peers
 from ._request_socket import MAX_BODY_BYTES, Reply, RequestSocket, SocketLost
+from ._retry_rule import retry_rule
+from ._retry_table import FIRST_PAUSE, LONGEST_PAUSE
+from ._single_copies import Write
 from ._values import dump, encode, present
 from .errors import (
     AckTimeout,
@@ -77,8 +81,6 @@ _UNTRUSTED = re.compile("unable to get local issuer certificate|self.signed cert
 _MAX_CLOCK_BYTES = 4096
 #: Reads of these paths continue in a partition, without the client's writes on the other side.
 _SWARM_PATHS = ("/api/agents", "/api/chats", "/api/presence", "/api/rankings", "/api/signals", "/api/votes")
-#: With these codes, a node has not executed the request.
-_DECLINED = {"unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout"}
 
 
 @functools.cache
@@ -187,6 +189,7 @@ class Nodes:
         self._connections: dict[asyncio.AbstractEventLoop, _Connections] = {}
         #: The nodes and digests of recent transfers, oldest first. A node may have deleted such a blob since.
         self._blobs: dict[tuple[str, str], None] = {}
+        self.peers = Peers(self)
 
     def report_loss(self, node: str, lost: str | None) -> None:
         """Logs a response's Hypha-Clock-Lost. No call can raise it, because those of the lost writes have returned."""
@@ -198,11 +201,14 @@ class Nodes:
                 node,
             )
 
-    def leave(self, node: str) -> None:
-        """Moves to the next node, unless a concurrent request has already left `node`."""
+    def leave(self, node: str, to: str | None = None) -> None:
+        """Moves to another node, by default the next, unless a concurrent request has already left `node`."""
         with self._lock:
-            if self.current == node:
-                self.current = self.urls[(self.urls.index(node) + 1) % len(self.urls)]
+            if self.current != node:
+                return
+            self.current = to or self.urls[(self.urls.index(node) + 1) % len(self.urls)]
+        if self.current != node and self.peers.single_copies.has_irreplaceable(node):
+            logger.warning("only %s has some writes that cannot be sent again; they are lost unless it returns", node)
 
     def has_blob(self, node: str, digest: str) -> bool:
         with self._lock:
@@ -221,6 +227,15 @@ class Nodes:
     def clocks(self) -> list[str]:
         with self._lock:
             return list(self._clocks)
+
+    def clock_of(self, node: str) -> str:
+        """The tokens that a node has issued, as a header."""
+        with self._lock:
+            return ",".join(token for token, issuer in self._clocks.items() if issuer == node)
+
+    def forget_clocks(self, node: str) -> None:
+        with self._lock:
+            self._clocks = {token: issuer for token, issuer in self._clocks.items() if issuer != node}
 
     def has_clocks_of_others(self, node: str | None) -> bool:
         with self._lock:
@@ -329,46 +344,43 @@ class Transport:
     async def failover(
         self, attempt: Callable[[str], Awaitable[T]], *, idempotent: bool = True, retry_timeout: float | None = None
     ) -> T:
-        """Tries one node after another, and pauses when all have failed in turn.
+        """Runs `attempt` until it succeeds, as the table of retries says (`retry_rule`).
 
         A request that is not idempotent is repeated only if no node can have executed it. No retry cures an
         untrusted authority, so a request with a deadline ends once all nodes have shown one.
         """
         deadline = time.monotonic() + (self.retry_timeout if retry_timeout is None else retry_timeout)
-        failures, pause, maybe_executed = 0, 0.05, False
+        failures, pause, maybe_executed = 0, FIRST_PAUSE, False
         untrusted: set[str] = set()
         while True:
             node = self.nodes.current
+            if not self.nodes.peers.single_copies.is_empty():
+                await self.nodes.peers.resend(node)
             try:
                 return await attempt(node)
-            except ClusterUnreachable as error:
-                maybe_executed = error.maybe_executed = maybe_executed or error.maybe_executed
-                if _UNTRUSTED.search(str(error)):
+            except (ClusterUnreachable, APIError) as error:
+                failure, rule = error, retry_rule(error)
+                if rule.wait == "never":
+                    raise
+            maybe_executed = maybe_executed or rule.may_have_run
+            if isinstance(failure, ClusterUnreachable):
+                failure.maybe_executed = maybe_executed
+                if _UNTRUSTED.search(str(failure)):
                     untrusted.add(node)
                 if untrusted.issuperset(self.nodes.urls) and deadline < math.inf:
-                    raise
-                failure: Exception = error
-            except APIError as error:
-                if isinstance(error, BlobLost) or error.reason == "larger_than_rate_limit":
-                    raise
-                if error.code not in {*_DECLINED, "rate_limited", "ack_timeout"} and error.status not in (502, 503):
-                    raise
-                maybe_executed = maybe_executed or error.code not in {*_DECLINED, "rate_limited"}
-                failure = error
-            # The node is healthy if it waits for others or limits the caller's rate.
-            is_healthy = isinstance(failure, APIError) and failure.code in ("rate_limited", "ack_timeout")
-            if not is_healthy:
+                    raise failure
+            if rule.changes_node:
                 self.nodes.leave(node)
                 failures += 1
-            has_tried_all = is_healthy or failures >= len(self.nodes.urls)
+            has_tried_all = not rule.changes_node or failures >= len(self.nodes.urls)
             if (maybe_executed and not idempotent) or (has_tried_all and time.monotonic() >= deadline):
                 raise failure
-            if is_healthy or failures % len(self.nodes.urls) == 0:
+            if not rule.changes_node or failures % len(self.nodes.urls) == 0:
                 if pause < 1 <= pause * 2:
                     logger.warning("%s; retrying", failure)
-                wanted = failure.retry_after if is_healthy and isinstance(failure, APIError) else None
+                wanted = failure.retry_after if rule.wait == "retryAfter" and isinstance(failure, APIError) else None
                 await asyncio.sleep(min((wanted or 0) + pause * random.uniform(0.5, 1), deadline - time.monotonic()))
-                pause = min(pause * 2, 1.6)
+                pause = min(pause * 2, LONGEST_PAUSE)
 
     async def send(
         self,
@@ -409,17 +421,17 @@ class Transport:
         shares_socket = is_small and idempotent and timeout is None and method != "GET"
         limit = (RESPONSE_TIMEOUT if timeout is None else timeout) + _copy_time(blob_bytes)
 
-        async def exchange(node: str) -> Reply:
+        async def exchange(node: str, sent: dict[str, str]) -> Reply:
             try:
                 if shares_socket:
-                    return await self._exchange_on_socket(node, method, path, common, content)
-                return await self._exchange(node, method, path, common, content, limit)
+                    return await self._exchange_on_socket(node, method, path, sent, content)
+                return await self._exchange(node, method, path, sent, content, limit)
             except ClockNotReached:
                 if not path.startswith(_SWARM_PATHS):
                     raise
-            return await self._exchange(node, method, path, common, content, limit, sends_clocks=False)
+            return await self._exchange(node, method, path, sent, content, limit, sends_clocks=False)
 
-        async def upload_and_send(node: str, files: Collection[File]) -> Reply:
+        async def upload_and_send(node: str, sent: dict[str, str], files: Collection[File]) -> Reply:
             blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
             for index, file in enumerate(files):
                 try:
@@ -427,21 +439,56 @@ class Transport:
                 except LimitReached:
                     await self._delete_uploads(node, list(files)[:index])
                     raise
-            return await exchange(node)
+            return await exchange(node, sent)
 
-        async def send_with_blobs(node: str) -> Reply:
+        async def send_with_blobs(node: str, sent: dict[str, str]) -> Reply:
             needs_copies = strict or replicate_blobs
             new = [file for digest, file in blobs.items() if needs_copies or not self.nodes.has_blob(node, digest)]
             try:
-                return await upload_and_send(node, new)
+                return await upload_and_send(node, sent, new)
             except (UnknownBlob, BlobLost, Unavailable) as error:
                 # While a member is unreachable, a node cannot tell that a blob is unknown.
-                if isinstance(error, Unavailable) and len(new) == len(blobs):
+                if isinstance(error, Unavailable) and (len(new) == len(blobs) or error.field == "Prefer"):
                     raise
-            return await upload_and_send(node, blobs.values())
+            return await upload_and_send(node, sent, blobs.values())
 
-        attempt = send_with_blobs if blobs else exchange
-        return Response(await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout), blobs)
+        write = Write(self, method, path, common, content or b"", idempotent)
+        return Response(await self._prefer_peer(write, send_with_blobs if blobs else exchange, retry_timeout), blobs)
+
+    async def _prefer_peer(
+        self, write: Write, attempt: Callable[[str, dict[str, str]], Awaitable[Reply]], retry_timeout: float | None = None
+    ) -> Reply:
+        """Like `failover`, but avoids a node without a peer. `attempt` receives the node and the headers."""
+        peers, was_refused = self.nodes.peers, False
+        wants_peer = self.ack == "peer" and (write.method != "GET" or len(self.nodes.urls) > 1)
+
+        async def attempt_at(node: str) -> Reply:
+            may_be_alone = was_refused or peers.single_copies.accepts(node)
+            headers = dict(write.headers)
+            if prefers := wants_peer and not may_be_alone:
+                headers["Prefer"] = f"{headers['Prefer']}, peer" if "Prefer" in headers else "peer"
+            try:
+                reply = await attempt(node, headers)
+            except Unavailable as error:
+                if prefers and error.field == "Prefer":
+                    raise NoPeer(node) from None
+                raise
+            if wants_peer and (may_be_alone or not peers.single_copies.is_empty()):
+                peers.note(write, node, reply, may_be_alone=may_be_alone)
+            return reply
+
+        deadline = time.monotonic() + (self.retry_timeout if retry_timeout is None else retry_timeout)
+        try:
+            return await self.failover(attempt_at, idempotent=write.idempotent, retry_timeout=retry_timeout)
+        except NoPeer as refusal:
+            node, was_refused = refusal.node, True
+        await peers.seek(node)
+        return await self.failover(attempt_at, idempotent=write.idempotent, retry_timeout=deadline - time.monotonic())
+
+    async def send_once(self, node: str, write: Write) -> Reply:
+        """Makes one attempt, without the client's causal tokens."""
+        headers, content = dict(write.headers), write.content or None
+        return await self._exchange(node, write.method, write.path, headers, content, RESPONSE_TIMEOUT, sends_clocks=False)
 
     async def _exchange(
         self,
@@ -543,12 +590,17 @@ class Transport:
 
     # Blobs
 
-    async def upload(self, node: str, file: File, ack: str) -> None:
+    async def upload(self, file: File) -> None:
+        write = Write(self, "POST", "/api/blobs", {"Hypha-Ack": self.ack}, idempotent=True)
+        await self._prefer_peer(write, lambda node, headers: self._upload_to(node, file, headers))
+
+    async def _upload_to(self, node: str, file: File, headers: dict[str, str]) -> Reply:
         path = f"/api/blobs?digest={file.digest}"
-        headers = {"Hypha-Ack": ack, "Content-Type": file.media_type}
+        headers = headers | {"Content-Type": file.media_type}
         headers |= {"Transfer-Encoding": "chunked"} if file.size is None else {"Content-Length": str(file.size)}
         try:
-            await self._exchange(node, "POST", path, headers, file.achunks(), RESPONSE_TIMEOUT + _copy_time(file.size))
+            timeout = RESPONSE_TIMEOUT + _copy_time(file.size)
+            reply = await self._exchange(node, "POST", path, headers, file.achunks(), timeout)
         except ClusterUnreachable as error:
             if error.maybe_executed:
                 with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.TimeoutError):
@@ -557,11 +609,12 @@ class Transport:
                         raise refusal from None
             raise
         self.nodes.note_blob(node, file.digest)
+        return reply
 
     async def _upload_for_write(self, node: str, file: File, ack: str, strict: bool, needs_ack: bool) -> None:
         """Its errors describe the write, which has not been sent yet."""
         try:
-            await self.upload(node, file, "majority" if strict else ack)
+            await self._upload_to(node, file, {"Hypha-Ack": "majority" if strict else ack})
         except ClusterUnreachable as error:
             error.maybe_executed = False
             raise
@@ -629,7 +682,8 @@ class Session:
     `handshake` returns the commands for a new connection, which is ready when the node has confirmed the last one.
 
     A connection makes its agent present at its node. With `follows_requests`, it moves when the caller's requests do.
-    Otherwise one side of a partition could grant turns to an agent that speaks on the other.
+    Otherwise one side of a partition could grant turns to an agent that speaks on the other. Without it, the requests stay
+    at a node that has lost its peers.
     """
 
     def __init__(
@@ -659,6 +713,8 @@ class Session:
         if self._is_closed:
             return {"type": "closed"}
         commands = await self._handshake()
+        # Its requests may have moved the client to a node that has a peer.
+        node = self._transport.nodes.current
         agent = self._transport.agent
         try:
             self._socket = await _Connect(
@@ -679,6 +735,8 @@ class Session:
             self.node = node
             if self._follows_requests:
                 self._mover = asyncio.ensure_future(self._close_after_requests_leave(node, self._socket))
+            else:
+                self._transport.nodes.peers.residents.add(self)
             return confirmation
         except InvalidStatus as error:
             raise _error(error.response.status_code, bytes(error.response.body)) from None
@@ -791,6 +849,7 @@ class Session:
 
     async def _disconnect(self) -> None:
         socket, self._socket, self.node = self._socket, None, None
+        self._transport.nodes.peers.residents.discard(self)
         if self._mover is not None:
             self._mover.cancel()
         for ref in self._replies:

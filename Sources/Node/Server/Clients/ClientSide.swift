@@ -261,6 +261,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         _ routed: RoutedHead, by caller: ConnectionCaller, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
     ) throws(Refusal) {
         server.setMetricsLabel(caller.connection, routed.endpoint.label)
+        if routed.prefersPeer { try checkHasPeer() }
         let token = try head.causalToken(bytes)
         guard case .answered(let size) = pass(routed.request, by: caller, after: token, ack: routed.ack, body) else {
             return
@@ -368,6 +369,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         case .service, .node:
             let caller = try caller(of: request, agent: agent, connection, head, bytes)
             let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+            if PeerPreference.applies(to: request, head, bytes) { try checkHasPeer() }
             guard let direction = endpoint.operation.transfer else {
                 pass(request, by: caller, after: token, ack: ack, body)
                 return
@@ -388,6 +390,8 @@ final class ClientSide: ClientHandler, LoopObserver {
         case .server(let route): try serve(route, request, connection, head, bytes)
         }
     }
+
+    func checkHasPeer() throws(Refusal) { try PeerPreference.check(shell.own.core.engine) }
 
     private func checkDelivers() throws(Refusal) {
         guard let deliveryProblem else { return }

@@ -109,6 +109,7 @@ final class RequestSockets {
             socket.latest = routed
         }
         request.metricsLabel = routed.endpoint.label
+        if routed.prefersPeer { try side.checkHasPeer() }
         let clock = try head.causalToken(message)
         let id = RequestID(side.server.makeConnectionID().rawValue)
         pending[id] = request

@@ -14,10 +14,12 @@ final class RoutedHead {
     let endpoint: Endpoint
     let agent: Name?
     let ack: AckLevel
+    let prefersPeer: Bool
 
     init(_ destination: Router.Destination, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal) {
         (shape, ack) = (head.shape, try head.ackLevel(bytes))
         (request, endpoint, agent) = destination
+        prefersPeer = PeerPreference.applies(to: destination.request, head, bytes)
     }
 
     func holds(for head: HTTPRequestHead) -> Bool { shape != 0 && shape == head.shape }

@@ -37,10 +37,9 @@ package func onNewThread<Value: Sendable>(_ body: @escaping @Sendable () -> Valu
 }
 
 extension Client {
-    /// The blocking form of `request`. It retries even `POST` requests, so use it only for requests that carry an id
-    /// for deduplication or do no harm if repeated.
+    /// The blocking form of `request`.
     @discardableResult
     package func blockingRequest(_ method: Request.Method, _ path: Path, body: JSONValue? = nil) throws -> JSONValue {
-        try blockingWait { try await request(method, path, body: body, retry: .idempotent) }
+        try blockingWait { try await request(method, path, body: body) }
     }
 }

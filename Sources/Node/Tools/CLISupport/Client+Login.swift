@@ -14,6 +14,8 @@ extension Client {
         var client = Client(
             nodes: nodes, agent: agent, token: token == "" ? nil : token, tenant: tenant, trust: Login.trust)
         client.retryTimeout = retryTimeout
+        // Even a command that tries each node once outlasts the time in which its node notices the loss of a peer.
+        client.leastPatience = .seconds(12)
         return client
     }
 }

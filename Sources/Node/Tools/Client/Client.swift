@@ -1,20 +1,27 @@
+import Glibc
 @_exported import JSON
 import Synchronization
 import Transport
 
 /// A client of a Hypha cluster.
 ///
-/// The client uses one node until that node fails, and then moves to the next. It retries a request with backoff until
+/// The client uses one node until that node fails or has no peer, and then moves to another. It retries a request until
 /// ``retryTimeout`` has passed, but never if that could execute the request twice (see ``Request/Retry``). Every
 /// request carries the causal tokens of earlier responses, so the client reads its own writes at any node.
 ///
 /// Copies of a client share their connections, current node and causal tokens, and may be used from any task. Methods
 /// throw ``APIError``, ``ConnectionError`` or `CancellationError`, and those for blobs also ``TransferError``.
 public struct Client: Sendable {
-    private final class Shared: Sendable {
+    final class Shared: Sendable {
         let nodeIndex = Mutex(0)
         let clocks = Mutex(ClockSet())
+        let singleCopies = Mutex(SingleCopies())
+        /// The number of `Residence` objects.
+        let residents = Mutex(0)
     }
+
+    /// The values in which the requests of a client's copies differ.
+    typealias Identity = (agent: String?, token: String?, traceparent: String?)
 
     /// The nodes of the cluster, in the order in which the client tries them.
     public let nodes: [NodeURL]
@@ -24,6 +31,8 @@ public struct Client: Sendable {
     public var traceparent: String?
     /// How long to keep retrying a request. With zero, each node is tried once.
     public var retryTimeout = Duration.seconds(60)
+    /// How long to wait for a node that the client should not leave, if that is longer than ``retryTimeout``.
+    package var leastPatience = Duration.zero
     /// Whether uploads belong to strict work. A majority must then store them, as it does the decision that refers to them.
     var uploadsForStrictWork = false
     /// How long one attempt may take. It must exceed the `wait_ms` of a long poll. An attempt at a node that has
@@ -31,11 +40,21 @@ public struct Client: Sendable {
     public var requestTimeout = Duration.seconds(90)
     /// Receives errors that the client handles itself, such as a lost connection. Use it for logging.
     public var onError: @Sendable (any Error) -> Void = { _ in }
+    /// Receives a warning when acknowledged writes have only one copy. By default, it is printed to standard error.
+    public var onWarning: @Sendable (String) -> Void = { warning in
+        let line = Array("warning: \(warning)\n".utf8)
+        _ = Glibc.write(STDERR_FILENO, line, line.count)
+    }
 
     private var token: String?
     private let tenant: String?
     private let pool: ConnectionPool
-    private let shared = Shared()
+    let shared = Shared()
+
+    var identity: Identity {
+        get { (agent, token, traceparent) }
+        set { (agent, token, traceparent) = newValue }
+    }
 
     /// Creates a client without connecting.
     ///
@@ -74,11 +93,7 @@ public struct Client: Sendable {
     public func send(_ request: Request) async throws -> Response {
         var request = request
         if request.retry == .withIdempotencyKey { request.headers.append(("Idempotency-Key", Self.randomID())) }
-        return try await withFailover(isIdempotent: request.retry != .ifNotExecuted) { [request] node in
-            let response = try await send(request, to: node)
-            guard (200..<300).contains(response.status) else { throw response.error }
-            return response
-        }
+        return try await sendPreferringPeer(request)
     }
 
     /// Makes one attempt at one node, and returns the response whatever its status.
@@ -96,7 +111,7 @@ public struct Client: Sendable {
         "/api/agents", "/api/chats", "/api/presence", "/api/rankings", "/api/signals", "/api/votes",
     ]
 
-    private func send(_ request: Request, to node: NodeURL, after clocks: [ClockSet.Entry]) async throws -> Response {
+    func send(_ request: Request, to node: NodeURL, after clocks: [ClockSet.Entry]) async throws -> Response {
         var request = request
         if !clocks.isEmpty { request.headers.append(("Hypha-Clock", clocks.map(\.token).joined(separator: ","))) }
         let deadline = ContinuousClock.now + requestTimeout
@@ -159,28 +174,32 @@ public struct Client: Sendable {
 
     package var currentNode: NodeURL { nodes[shared.nodeIndex.withLock { $0 }] }
 
-    /// Runs `attempt` at one node after another until it succeeds. It pauses only after all nodes have failed in turn.
+    /// Runs `attempt` until it succeeds, as the table of retries says (`RetryRule`).
     package func withFailover<Value>(
         isIdempotent: Bool, _ attempt: @Sendable (NodeURL) async throws -> Value
     ) async throws -> Value {
-        let deadline = ContinuousClock.now + retryTimeout
-        var (backoff, failures) = (Backoff(), 0)
+        let began = ContinuousClock.now
+        var (backoff, failures) = (Backoff(from: RetryRule.firstPause, to: RetryRule.longestPause), 0)
         while true {
             try Task.checkCancellation()
             let node = currentNode
+            await resendSingleCopies(to: node)
             do {
                 return try await attempt(node)
-            } catch let error where Self.isRetryable(error, isIdempotent: true) {
-                failures += 1
-                let isExhausted = failures >= nodes.count && .now >= deadline
-                guard Self.isRetryable(error, isIdempotent: isIdempotent), !isExhausted else {
+            } catch {
+                let rule = RetryRule(for: error)
+                if rule.changesNode {
                     advance(from: node)
-                    throw error
+                    failures += 1
                 }
-                abandon(node, after: error)
-                if failures.isMultiple(of: nodes.count) {
-                    try await Task.sleep(until: min(deadline, .now + backoff.next()))
-                }
+                let wanted = (rule.wait == .retryAfter ? (error as? APIError)?.retryAfter : nil) ?? .zero
+                let isPatient = !rule.changesNode && .now + wanted < began + leastPatience
+                let deadline = began + (isPatient ? max(retryTimeout, leastPatience) : retryTimeout)
+                let isExhausted = (!rule.changesNode || failures >= nodes.count) && .now >= deadline
+                guard rule.allowsRetry(isIdempotent: isIdempotent), !isExhausted else { throw error }
+                onError(error)
+                if rule.changesNode, !failures.isMultiple(of: nodes.count) { continue }
+                try await Task.sleep(until: min(deadline, .now + wanted + backoff.next()))
             }
         }
     }
@@ -212,27 +231,26 @@ public struct Client: Sendable {
         }
     }
 
-    /// Reports a handled error and moves to the next node.
+    /// Reports a handled error, and moves to the next node if the error calls for that.
     func abandon(_ node: NodeURL, after error: any Error) {
         onError(error)
-        advance(from: node)
+        if RetryRule(for: error).changesNode { advance(from: node) }
     }
 
     /// Moves to the next node if `node` is still the current one, so that concurrent failures advance the client only
     /// once.
     private func advance(from node: NodeURL) {
-        shared.nodeIndex.withLock { if nodes[$0] == node { $0 = ($0 + 1) % nodes.count } }
+        let hasMoved = shared.nodeIndex.withLock { index in
+            guard nodes[index] == node, nodes.count > 1 else { return false }
+            index = (index + 1) % nodes.count
+            return true
+        }
+        if hasMoved, shared.singleCopies.withLock({ $0.hasIrreplaceable(at: node) }) {
+            onWarning("only \(node) has some writes that cannot be sent again; they are lost unless it returns")
+        }
     }
 
     package static func isRetryable(_ error: any Error, isIdempotent: Bool) -> Bool {
-        switch error {
-        case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
-        case let error as APIError where error.isNotReady || error.code == "disk_full": !error.isLostBlob
-        // Retry a 429 only if it has `Retry-After`, as a rate limit does. Without that header it reports an exhausted
-        // budget, which waiting does not fix.
-        case let error as APIError where error.status == 429: error.retryAfter != nil
-        case let error as APIError: isIdempotent && [502, 504].contains(error.status) && error.code != "no_reply"
-        default: false
-        }
+        RetryRule(for: error).allowsRetry(isIdempotent: isIdempotent)
     }
 }

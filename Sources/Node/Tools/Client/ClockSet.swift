@@ -25,6 +25,8 @@ struct ClockSet {
         }
     }
 
+    mutating func removeTokens(of node: NodeURL) { entries.removeAll { $0.node == node } }
+
     /// Stores the `Hypha-Clock` token of a response, and drops the older tokens that it makes redundant. `sent` holds
     /// the tokens that the request carried.
     mutating func update(with response: Client.Response, to sent: [Entry], isRead: Bool) {

@@ -103,11 +103,16 @@ extension Client {
         /// The next page of a list (RFC 8288).
         package let nextPage: Path?
         private let retryAfter: Duration?
+        /// The header `Hypha-Ack`: the number of nodes that have the write.
+        let ack: String?
+
+        var hasOneCopy: Bool { ack == "mem:1" }
 
         init(_ reader: ResponseReader, until deadline: ContinuousClock.Instant) async throws {
             node = reader.connection.node
             status = reader.head.status
             body = try await reader.body(until: deadline)
+            ack = reader.header("hypha-ack")
             authority = reader.header("hypha-authority")
             clock = reader.header("hypha-clock")
             clockBehind = reader.header("hypha-clock-behind")

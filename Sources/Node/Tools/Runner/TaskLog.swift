@@ -65,7 +65,7 @@ final class TaskLog: Sendable {
     private func send(to task: AssignedTask) async throws {
         for (level, text) in state.withLock({ exchange(&$0.batches, with: []) }) {
             try await task.report(
-                "log", members: [("level", .string(level)), ("message", .string(text))], retry: .idempotent)
+                "log", members: [("level", .string(level)), ("message", .string(text))], retry: .ifNotExecuted)
         }
     }
 }

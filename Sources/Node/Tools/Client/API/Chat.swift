@@ -118,12 +118,13 @@ public struct Chat: Sendable {
     ///   - receiver: The member to whom the message is addressed.
     ///   - isPrivate: Whether only the sender and `receiver` can read it.
     ///   - turn: The token from ``takeTurn(timeout:)``. If that turn has ended, the error has the reason `turn_ended`.
+    ///   - id: A UUID. Messages with the same id count as one, so that you can repeat the call.
     @discardableResult
-    public func say(_ content: JSONValue, to receiver: String? = nil, isPrivate: Bool = false, turn: Int? = nil)
-        async throws -> JSONValue
-    {
+    public func say(
+        _ content: JSONValue, to receiver: String? = nil, isPrivate: Bool = false, turn: Int? = nil, id: String? = nil
+    ) async throws -> JSONValue {
         let message = JSONValue.members([
-            "id": .string(Client.randomID()), "content": content, "to": receiver.map { .string($0) },
+            "id": .string(id ?? Client.randomID()), "content": content, "to": receiver.map { .string($0) },
             "is_private": .bool(isPrivate), "token": turn.map { JSONValue($0) },
         ])
         return try await request(.post, "/messages", body: message, retry: .idempotent)

@@ -193,7 +193,7 @@ public actor Worker {
                 if !exchange(&hasWarned, with: true) {
                     client.onError(error)
                     let notice = "the result waits for space: \(error.message)"
-                    try? await task.report("log", ["level": "warn", "message": .string(notice)])
+                    try? await task.report("log", ["level": "warn", "message": .string(notice)], retry: .ifNotExecuted)
                 }
                 try await Task.sleep(for: .seconds(1))
             }

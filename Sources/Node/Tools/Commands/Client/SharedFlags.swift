@@ -34,8 +34,8 @@ func filterFlag<Settings>(
     .value(name, placeholder, path, summary, variable: false, Read.text)
 }
 
-func idFlag<Settings>(_ path: WritableKeyPath<Settings, String?>) -> Flag<Settings> {
-    .value("id", "UUID", path, "The event's id, which makes it safe to repeat at any node", variable: false) {
+func idFlag<Settings>(_ path: WritableKeyPath<Settings, String?>, of noun: String = "event") -> Flag<Settings> {
+    .value("id", "UUID", path, "The \(noun)'s id, which makes it safe to repeat at any node", variable: false) {
         (text) throws(BadValue) in
         guard UUID(text) != nil else {
             throw BadValue(expected: "a UUID, for example 9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48")

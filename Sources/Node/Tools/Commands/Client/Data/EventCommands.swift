@@ -34,7 +34,9 @@ struct EventPublishCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let stored = try await clock.send(.init(.post, "/api/events", body: event), options).json()
+        let request = Client.Request(
+            .post, "/api/events", body: event, retry: id == nil ? .withIdempotencyKey : .idempotent)
+        let stored = try await clock.send(request, options).json()
         printOutput(options.json ? line(stored) : "\(printable(stored["id"]?.string ?? stored.plain))\n")
     }
 }

@@ -9,6 +9,7 @@ struct ChatSayCommand: TurnTakingCommand {
     var receiver: String?
     var isPrivate = false
     var turn: Int?
+    var id: String?
 
     static let page = HelpPage(
         name: "chat say", summary: "Send a message to a chat, and print its id.",
@@ -22,7 +23,7 @@ struct ChatSayCommand: TurnTakingCommand {
         [
             .value("to", "NAME", \.receiver, "The member to whom it is addressed", variable: false, Read.text),
             .toggle("private", \.isPrivate, "Hide it from all members but that of --to", variable: false),
-            turnFlag(\.turn, "Fail if the turn with this token has ended"),
+            turnFlag(\.turn, "Fail if the turn with this token has ended"), idFlag(\.id, of: "message"),
         ] + ClientOptions.flagsWithAgent(\.options)
     }
 
@@ -55,7 +56,7 @@ struct ChatSayCommand: TurnTakingCommand {
     }
 
     private func say(in chat: Chat, turn: Int?) async throws {
-        let message = try await chat.say(.string(text), to: receiver, isPrivate: isPrivate, turn: turn)
+        let message = try await chat.say(.string(text), to: receiver, isPrivate: isPrivate, turn: turn, id: id)
         printOutput(options.json ? line(message) : printable(cell(message["id"])) + "\n")
     }
 }

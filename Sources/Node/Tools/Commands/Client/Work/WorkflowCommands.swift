@@ -95,7 +95,8 @@ struct WorkflowRunCommand: AsyncCommand {
     func execute() async throws {
         let (client, task) = options.starting()
         let body: JSONValue = ["input": input, "concurrency_key": .optional(key), "for_task": .optional(task)]
-        let run = try await client.request(.post, "/api/workflows/\(name)/execute", body: body)
+        let run = try await client.request(
+            .post, "/api/workflows/\(name)/execute", body: body, retry: .withIdempotencyKey)
         await ExecutionText.show(run, options)
         guard run["status"]?.string == "completed" else { throw ExitCode.failure }
     }
