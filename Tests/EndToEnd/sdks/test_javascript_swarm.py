@@ -503,7 +503,7 @@ def test_both_sides_of_a_partition_talk_and_catch_up(hosts, start_guarded, javas
         await secrets[1].say("still mine");
         assert.deepEqual([(await secrets[0].read()).length, (await secrets[1].read()).length], [0, 1]);
         await Promise.all([ada.close(), cy.close()]);
-        assert.deepEqual(errors, []);
+        assert.deepEqual(errors.map((error) => error.name), ["SingleCopy"]);
     """, tokens_of(cluster))
 
 
@@ -511,7 +511,7 @@ def test_an_agent_keeps_learning_without_the_node_that_has_its_last_report(hosts
     cluster = start_guarded(hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on)
     javascript(cluster, """
         const { execFileSync } = await import("node:child_process");
-        const cy = connect("cy", [nodes[2], nodes[0]]);
+        const cy = connect("cy", [nodes[2], nodes[0]], { ack: "local" });
         execFileSync("ip", ["link", "set", "peers3", "down"]);
         await until(async () => (await cy.request("GET", "/api/cluster")).reachable === 1);
         await cy.report("dates", "iso", true);

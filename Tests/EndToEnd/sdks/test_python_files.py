@@ -61,13 +61,13 @@ def moved(client, text: str) -> dict:
 @pytest.fixture
 def uploads(monkeypatch) -> list[str]:
     """The acknowledgement level of each upload."""
-    levels, upload = [], Transport.upload
+    levels, upload = [], Transport._upload_to
 
-    async def record(transport, node, file, ack):
-        levels.append(ack)
-        await upload(transport, node, file, ack)
+    async def record(transport, node, file, headers):
+        levels.append(headers["Hypha-Ack"])
+        return await upload(transport, node, file, headers)
 
-    monkeypatch.setattr(Transport, "upload", record)
+    monkeypatch.setattr(Transport, "_upload_to", record)
     return levels
 
 

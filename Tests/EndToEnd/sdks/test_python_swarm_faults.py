@@ -48,7 +48,8 @@ def nodes_of(node, name: str) -> list[str]:
 
 
 def test_reading_and_following_get_each_message_once_through_a_partition_and_a_crash(cluster):
-    ada, bob, cy = meet(cluster, ada=1, bob=0, cy=2)
+    ada, bob, _ = meet(cluster, ada=1, bob=0, cy=2)
+    cy = cluster.agent("cy", 2, fails_over=False).chat("lab")
     stream, read = cluster.agent("bob").chat("lab").follow(), []
 
     def has_read(count: int) -> bool:

@@ -180,7 +180,7 @@ struct ClientTests {
         client.shared.singleCopies.withLock { $0.accept(alone.node, now: .now + .seconds(1_800)) }
         try await client.request(.put, "/key", body: ["value": 1])
         try await client.request(.get, "/next")
-        let paths = other.requests.map { $0.split(separator: " ")[1] }.filter { $0 != "/health" }
+        let paths = other.requests.compactMap { $0.split(separator: " ").dropFirst().first }.filter { $0 != "/health" }
         #expect(paths == (isMissing ? ["/api/access/me", "/event", "/next"] : ["/api/access/me", "/next"]))
         #expect(warnings.withLock { $0 } == 2)
     }

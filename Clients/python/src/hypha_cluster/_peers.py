@@ -8,7 +8,8 @@ import contextlib
 import json
 import logging
 import weakref
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import Protocol
 
 import httpx
 
@@ -17,13 +18,27 @@ from ._retry_rule import retry_rule
 from ._single_copies import SingleCopies, SingleCopy, Write
 from .errors import APIError, ClockNotReached, ClusterUnreachable
 
-if TYPE_CHECKING:
-    from ._transport import Nodes
-
 logger = logging.getLogger("hypha_cluster")
 
 #: In seconds.
 _PROBE_TIMEOUT = 1.0
+
+
+class Routing(Protocol):
+    """The part of `Nodes` that `Peers` uses."""
+
+    urls: list[str]
+    current: str
+
+    def leave(self, node: str, to: str | None = None) -> None: ...
+
+    def clock_of(self, node: str) -> str: ...
+
+    def forget_clocks(self, node: str) -> None: ...
+
+    async def send(
+        self, method: str, url: str, headers: Mapping[str, str], content: None, timeout: float
+    ) -> httpx.Response: ...
 
 
 class NoPeer(Exception):
@@ -36,7 +51,7 @@ class NoPeer(Exception):
 class Peers:
     """Moves a client away from a node without a peer, and sends the writes that had only one copy after it."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: Routing) -> None:
         self._nodes = nodes
         self.single_copies = SingleCopies()
         #: The connections that receive work. The other side of a partition does not know that work, so the client stays.

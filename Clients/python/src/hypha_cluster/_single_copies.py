@@ -9,24 +9,27 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 from urllib.parse import quote
 
 from ._request_socket import Reply
-
-if TYPE_CHECKING:
-    from ._transport import Transport
 
 _MAX_WRITES, _MAX_BYTES = 1000, 8 << 20
 #: How long the client uses a node without a peer before it looks for another, or waits to send writes again, in seconds.
 _INTERVAL = 5.0
 
 
+class Sender(Protocol):
+    """Has the credentials of a write's author."""
+
+    async def send_once(self, node: str, write: Write) -> Reply: ...
+
+
 @dataclass(frozen=True)
 class Write:
     """A request that may be a write, as it is sent to any node."""
 
-    sender: Transport
+    sender: Sender
     method: str
     path: str
     headers: Mapping[str, str]
