@@ -133,6 +133,7 @@ nav:
           - reference/limits.md
           - reference/usage.md
           - reference/api.md
+          - reference/retries.md
           - reference/blobs.md
           - reference/websocket.md
           - reference/topics.md

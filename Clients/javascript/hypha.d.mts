@@ -376,7 +376,10 @@ export interface ClientOptions {
   retryTimeoutMs?: number;
   /** The most bytes that `resolve` loads for one value; by default 64 MiB. */
   maxLoadedBytes?: number;
-  /** Receives the errors of subscriptions, workers and unresolved items, and must not throw. By default they go to `console.error`. */
+  /**
+   * Receives the errors of subscriptions, workers and unresolved items, and must not throw. By default they go to `console.error`.
+   * An error named `SingleCopy` warns that acknowledged writes have only one copy.
+   */
   onError?: (error: unknown) => void;
 }
 
@@ -447,6 +450,8 @@ export interface VoteSettings {
 }
 
 export interface SayOptions {
+  /** A UUID. Messages with the same id count as one, so that you can repeat the call. */
+  id?: string;
   /** The member to which the message is addressed. */
   to?: string;
   /** Whether only the sender and `to` can read it. A private message needs no turn. */

@@ -326,16 +326,17 @@ export class Client {
   /** @type {API.Client["clearContext"]} */
   async clearContext(namespace, options = {}) {
     const { prefix } = options;
-    return this.#deleteAll(`/api/context/${segment(namespace)}`, { prefix });
+    // A repetition would also delete keys that were written since.
+    return this.#deleteAll(`/api/context/${segment(namespace)}`, { prefix }, false);
   }
 
   /**
    * @param {string} path
    * @param {API.Params} [params]
    */
-  async #deleteAll(path, params) {
+  async #deleteAll(path, params, idempotent = true) {
     for (let count = 0; ; ) {
-      const request = this.#transport.json("DELETE", path, undefined, { params, timeoutMs: SLOW_REQUEST_MS });
+      const request = this.#transport.json("DELETE", path, undefined, { params, idempotent, timeoutMs: SLOW_REQUEST_MS });
       const { deleted = 0, has_more } = (await request.catch(nullIfNotFound)) ?? {};
       count += deleted;
       if (!has_more) return count;

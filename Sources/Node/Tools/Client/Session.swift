@@ -14,6 +14,7 @@ package actor Session {
     private let prepare: @Sendable () async throws -> Void
     private let opening: Opening
     private var socket: WebSocket?
+    private var residence: Client.Residence?
     /// Whether the node has accepted the opening message of this connection.
     private var isConfirmed = false
     private var backoff = Backoff()
@@ -39,7 +40,7 @@ package actor Session {
     }
 
     private func subscribe(at node: NodeURL) async throws -> [JSONValue] {
-        let socket = try await connect(to: node)
+        let socket = try await connect()
         var early: [JSONValue] = []
         for _ in 0..<100_000 {
             let message = try await socket.receive()
@@ -60,7 +61,7 @@ package actor Session {
         while true {
             let node = socket?.connection.node ?? client.currentNode
             do {
-                let socket = if let socket { socket } else { try await connect(to: node) }
+                let socket = if let socket { socket } else { try await connect() }
                 let message = try await socket.receive()
                 try inspect(message, from: socket)
                 backoff = Backoff()
@@ -90,8 +91,13 @@ package actor Session {
     /// Sends a message if the session is connected. A failure is ignored here, because `next` notices it too.
     package func send(_ message: JSONValue) async { try? await socket?.send(message) }
 
-    private func connect(to node: NodeURL) async throws -> WebSocket {
+    private func connect() async throws -> WebSocket {
+        residence = nil
+        // Its requests may move the client to a node that has a peer.
         try await prepare()
+        let node = client.currentNode
+        await client.resendSingleCopies(to: node)
+        residence = Client.Residence(of: client)
         let socket = await WebSocket(upgrading: try await client.upgrade(path, at: node))
         (self.socket, isConfirmed) = (socket, false)
         try await socket.send(try await opening(node, cursor))
@@ -104,10 +110,10 @@ package actor Session {
         case "subscribed", "working": isConfirmed = true
         case "drain": throw ConnectionError(.closed, socket.connection.node, "the node is shutting down")
         case "error":
-            // An error ends the connection only if it rejects the opening message or is retryable. Others go to
-            // `onError`.
+            // An error ends the connection only if it rejects the opening message or calls for another node. Others go
+            // to `onError`.
             let error = APIError(message)
-            guard isConfirmed, !Client.isRetryable(error, isIdempotent: true) else { throw error }
+            guard isConfirmed, !RetryRule(for: error).changesNode else { throw error }
             client.onError(error)
         default: break
         }

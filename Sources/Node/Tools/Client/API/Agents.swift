@@ -70,7 +70,9 @@ extension Client {
     @discardableResult
     public func deleteContext(in namespace: String, prefix: String? = nil) async throws -> Int {
         let path: Path = "/api/context/\(namespace)"
-        return try await request(.delete, path.query(["prefix": prefix]))["deleted"]?.wholeNumber ?? 0
+        // A repetition would also delete keys that were written since.
+        let response = try await request(.delete, path.query(["prefix": prefix]), retry: .ifNotExecuted)
+        return response["deleted"]?.wholeNumber ?? 0
     }
 
     /// Sets a value in the shared context. Of concurrent writes, the later one wins.

@@ -106,6 +106,7 @@ private actor MCPProxy {
     private func forward(_ message: JSONValue, key: String) async throws {
         var request = Client.Request(.post, "/mcp", body: message, retry: .idempotent)
         request.headers = [("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key)]
+        await client.preferNodeWithPeer()
         try await client.withFailover(isIdempotent: true) { [client, request] node in
             try await client.whileResponsive(node) {
                 try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout))
