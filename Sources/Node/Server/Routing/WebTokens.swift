@@ -143,6 +143,20 @@ struct WebTokens: Sendable {
         return .object(fields.filter { $0.value != .null || $0.key == "crit" }.map { ($0.key.text, $0.value) })
     }
 
+    /// A token that names its recipients must name this cluster (RFC 7519, section 4.1.3).
+    private func checkAudience(_ claim: JSONValue?) throws(Problem) {
+        guard !settings.audience.isEmpty else {
+            guard claim != nil else { return }
+            throw Problem(
+                "aud: the token names an audience, and this node has none; if the token is meant for this cluster, "
+                    + "start the nodes with that value in --jwt-audience")
+        }
+        let audiences = claim.map { $0.elements ?? [$0] } ?? []
+        guard audiences.contains(where: { $0.string == settings.audience }) else {
+            throw Problem("aud: does not include --jwt-audience")
+        }
+    }
+
     private func read(_ claims: JSONValue, signer: String) throws(Problem) -> Credential.Identity {
         func moment(_ name: String) throws(Problem) -> UInt64? {
             guard let value = claims[name] else { return nil }
@@ -158,10 +172,7 @@ struct WebTokens: Sendable {
         guard settings.issuer.isEmpty || claims["iss"]?.string == settings.issuer else {
             throw Problem("iss: does not match --jwt-issuer")
         }
-        let audiences = claims["aud"]?.elements?.compactMap(\.string) ?? [claims["aud"]?.string ?? ""]
-        guard settings.audience.isEmpty || audiences.contains(settings.audience) else {
-            throw Problem("aud: does not include --jwt-audience")
-        }
+        try checkAudience(claims["aud"])
         guard let subject = claims["sub"]?.string, (1...255).contains(subject.utf8.count) else {
             throw Problem("sub: required, the caller's name")
         }
