@@ -39,7 +39,7 @@ class Board:
         self.cluster, self.callers = cluster, callers
         self.id = self.topic = f"board-{uuid.uuid4().hex[:8]}"
         chat = {"id": self.id, "participants": ["bob", "cy"], "access_rights": {"cy": "admin"}, "join": "invite",
-                "processor": {"topic": self.topic, "timeout_ms": 60_000, "otherwise": "refuse"} | processor}
+                "processor": {"topic": self.topic, "timeout_ms": 60_000} | processor}
         created = cluster[0].post("/api/chats?ack=mem:3", chat, headers=callers["ada"])
         assert created.status_code == 201, created.text
 
@@ -70,6 +70,23 @@ def test_without_a_name_only_the_owner_an_admin_or_an_operator_replies(cluster, 
             assert refusal.status_code == 403 and "processor.agent_id" in refusal.text, outsider
         assert board.read(board.topic, processor) == [request]
         assert board.reply(request, processor, REDACTED).status_code == 201
+
+
+def test_a_message_is_refused_unless_the_processor_accepts_it(cluster, callers):
+    def send(board: Board):
+        return cluster[0].post(f"/api/chats/{board.id}/messages", {"content": ORIGINAL}, headers=callers["bob"])
+
+    silent, refusing = Board(cluster, callers, timeout_ms=10), Board(cluster, callers)
+    assert send(silent).status_code == 503
+    with ThreadPoolExecutor() as pool:
+        sent = pool.submit(send, refusing)
+        [request] = poll(lambda: refusing.read(refusing.topic, "operator"), 20, "the message is published for review")
+        cluster[1].emit({"topic": request["response_topic"], "correlation_id": request["correlation_id"], "type": "reviewed",
+                         "source": "ada", "data": {"refuse": True}})
+        assert sent.result().status_code == 403
+    for board in silent, refusing:
+        assert cluster[0].get(f"/api/chats/{board.id}/messages", headers=callers["ada"]).json() == []
+    assert send(Board(cluster, callers, timeout_ms=10, otherwise="store")).status_code == 201
 
 
 def test_only_the_reply_of_the_named_agent_counts(cluster, callers):

@@ -166,7 +166,7 @@ def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
     node, mark = cluster[0], secret()
     ada = cluster.token("ada", "--can", "act agent ada,write chat >,write memory graph,write cluster votes,write topic a")
     chat = {"id": "again", "chat_type": "group", "created_by": "ada"}
-    node.post("/api/chats", chat | {"topic": mark, "processor": {"topic": "nobody", "timeout_ms": 10}})
+    node.post("/api/chats", chat | {"topic": mark, "processor": {"topic": "nobody", "timeout_ms": 10, "otherwise": "store"}})
     message = node.post("/api/chats/again/messages", {"from": "ada", "content": mark}).json()
     vote = {"id": "v2", "created_by": "ada", "question": "q", "options": ["a", "b"]}
     node.request("PUT", f"/api/agents/{mark}", json={})

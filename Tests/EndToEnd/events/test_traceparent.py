@@ -51,7 +51,7 @@ def test_a_malformed_header_is_ignored(three, header):
         assert response.status_code == 201 and "traceparent" not in response.json()
 
 
-@pytest.mark.parametrize("settings", [{}, {"processor": {"topic": "review", "timeout_ms": 10}}], ids=["plain", "reviewed"])
+@pytest.mark.parametrize("settings", [{}, {"processor": {"topic": "review", "timeout_ms": 10, "otherwise": "store"}}], ids=["plain", "reviewed"])
 def test_a_chat_message_keeps_the_header_and_its_first_turn(three, settings):
     call(three[0], "PUT", "/api/agents/ada", {})
     chat = "/api/chats/" + call(three[0], "POST", "/api/chats", settings, "ada")["id"]

@@ -10,7 +10,7 @@ struct ChatProcessor: JSONRecord, Equatable {
 
     enum Policy: String, CaseIterable { case store, refuse }
 
-    private(set) var topic = "", agent: Name?, timeoutMs = 5_000, otherwise = Policy.store
+    private(set) var topic = "", agent: Name?, timeoutMs = 5_000, otherwise = Policy.refuse
 
     static let about = "An agent that replies to events on this topic may change messages before they are stored."
     static let fields: [JSONField<Self>] = [
@@ -153,7 +153,7 @@ extension Chats {
     private static func silence(of processor: ChatProcessor) -> NodeError {
         .unavailable(
             "no processor on \(processor.topic.shown) replied within \(processor.timeoutMs) ms, and this chat requires "
-                + "one; send the message again later")
+                + "one; start the processor, and send the message again")
     }
 
     private static func changed(_ message: Pending, by reply: JSONValue?) throws(NodeError) -> [UInt8] {
@@ -161,8 +161,8 @@ extension Chats {
             guard message.processor.otherwise == .store else { throw silence(of: message.processor) }
             return message.body
         }
-        if let reason = reply["refuse"]?.string {
-            throw .forbidden("the message was refused on \(message.processor.topic.shown): \(reason)")
+        if let reason = reply["refuse"], reason != .null, reason != .bool(false) {
+            throw .forbidden("the message was refused on \(message.processor.topic.shown): \(reason.plain)")
         }
         guard case .object(let fields)? = try? JSONValue(message.body),
             case .object(let changes) = reply["message"] ?? reply
