@@ -369,7 +369,7 @@ extension Cluster {
             }
             let listed = Set(all.compactMap { $0["id"]?.text.flatMap(PostedID.init(text:)) })
             let kept = first.observer.shown.count {
-                !deliveries.isOfDeletedTask($0) || listed.contains(writeHistory[$0].key)
+                !deliveries.isOfDeletedItem($0) || listed.contains(writeHistory[$0].key)
             }
             if !first.observer.missesHistory, unseen != nil || kept > all.count {
                 throw Violation(

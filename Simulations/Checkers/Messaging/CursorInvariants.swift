@@ -116,7 +116,7 @@ extension Cluster {
     /// Whether an event matches a client's subscription, but was neither delivered nor reported in a gap.
     private func lacks(_ client: Client, _ place: Int) -> Bool {
         guard client.shown[place] == nil, client.wants(writeHistory.traits(of: place)) else { return false }
-        if client.mayMiss(deliveries.copies[place] ?? []) || deliveries.isOfDeletedTask(place) { return false }
+        if client.mayMiss(deliveries.copies[place] ?? []) || deliveries.isOfDeletedItem(place) { return false }
         // A client that subscribes from the earliest retained event is not owed the events that retention dropped
         // before it subscribed, and gets no gap notice for them.
         let isOld = options.keptEntries > 0 && writeHistory[place].requestedAt ?? 0 <= client.startedAt ?? .max

@@ -6,6 +6,12 @@ import Engine
 /// Causality is derived from observation, not from the nodes' own metadata. The causes of an event are all events that
 /// the observer of the accepting node had received before it.
 struct DeliveryInvariants {
+    /// Something whose deletion also deletes its events.
+    enum Item: Hashable {
+        case task(String)
+        case key(String, namespace: String)
+    }
+
     /// For each log: the observer of the node that writes it. An observer is a session that subscribes to all events.
     var origins: [UInt64: Session] = [:]
     /// For each log: the number of events that its writer has accepted as new.
@@ -13,12 +19,12 @@ struct DeliveryInvariants {
     /// With limited retention: the number of events that were posted before the last time jump. Nodes have forgotten
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
-    /// The places of the events that `BlobClient` may have erased, purged, or deleted with their task.
+    /// The places of the events that `BlobClient` may have erased, purged, or deleted with their item.
     var deletable: Set<Int> = []
-    /// The task of each event on `hypha.tasks`, by place.
-    private var tasks: [Int: String] = [:]
-    /// The tasks whose deletion a client has requested.
-    private var deletedTasks: Set<String> = []
+    /// The item of each event on `hypha.tasks` and of each change with a context value, by place.
+    private var items: [Int: Item] = [:]
+    /// The items whose deletion a client has requested.
+    private var deletedItems: Set<Item> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session. Each is a stored event of its own, so it has the sessions that have received it.
     private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
@@ -132,7 +138,7 @@ struct DeliveryInvariants {
             // A session may miss causes that precede its subscription or do not match its filter.
             let before = observer.place[cause].map { $0 < session.openedAfter } ?? false
             if !before, session.wants(cause, writeHistory), !precededObserver(cause, observer, writeHistory),
-                !wasDropped(cause, observer), !isOfDeletedTask(cause)
+                !wasDropped(cause, observer), !isOfDeletedItem(cause)
             {
                 return cause
             }
@@ -141,19 +147,20 @@ struct DeliveryInvariants {
         return nil
     }
 
-    mutating func noteEvent(at place: Int, ofTask id: String) {
-        tasks[place] = id
-        if deletedTasks.contains(id) { deletable.insert(place) }
+    /// Notes an event of a task, or a change with a value of a context key.
+    mutating func noteEvent(at place: Int, of item: Item) {
+        items[place] = item
+        if deletedItems.contains(item) { deletable.insert(place) }
     }
 
-    /// A task's events are deleted with it.
-    mutating func noteDeletion(ofTask id: String) {
-        deletedTasks.insert(id)
-        deletable.formUnion(tasks.filter { $0.value == id }.keys)
+    /// An item's events are deleted with it.
+    mutating func noteDeletion(of item: Item) {
+        deletedItems.insert(item)
+        deletable.formUnion(items.filter { $0.value == item }.keys)
     }
 
-    /// Whether an event may have been deleted with its task, so that a client that reads the log later misses it.
-    func isOfDeletedTask(_ place: Int) -> Bool { tasks[place].map(deletedTasks.contains) ?? false }
+    /// Whether an event may have been deleted with its item, so that a client that reads the log later misses it.
+    func isOfDeletedItem(_ place: Int) -> Bool { items[place].map(deletedItems.contains) ?? false }
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
     /// when the session was already closed, and retention has dropped it since. Or the node has read its deletion first.

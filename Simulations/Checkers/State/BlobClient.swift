@@ -163,10 +163,12 @@ final class BlobClient {
     func delete(_ holder: Holder, at node: Node) {
         changedHolders.insert(holder)
         switch holder {
-        case .key(let key): send(.delete("/api/context/\(Self.name)/\(key)"), to: node)
+        case .key(let key):
+            cluster.deliveries.noteDeletion(of: .key(key, namespace: Self.name))
+            send(.delete("/api/context/\(Self.name)/\(key)"), to: node)
         case .event(let id), .message(let id): send(.delete("/api/events/\(id.text)"), to: node)
         case .task(let id, _):
-            cluster.deliveries.noteDeletion(ofTask: id)
+            cluster.deliveries.noteDeletion(of: .task(id))
             send(.delete("/api/tasks", query: ["id": id]), to: node)
         }
     }

@@ -193,6 +193,7 @@ extension Cluster {
 
     /// Writes a key, or deletes it if there is no value.
     func writeKey(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
+        if value == nil { deliveries.noteDeletion(of: .key(key, namespace: AgentAction.namespace)) }
         let request = Request.make(value == nil ? .delete : .put, "/api/context/\(AgentAction.namespace)/\(key)")
         let body = value.map { Array(#"{"value":\#($0)}"#.utf8) } ?? []
         try expect(200..<300, "writes succeed during a partition", request, body, at: node)

@@ -159,7 +159,12 @@ extension Cluster {
         let place = writeHistory.add(
             PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
         if topic == "hypha.tasks", let task = event["correlation_id"]?.text {
-            deliveries.noteEvent(at: place, ofTask: task)
+            deliveries.noteEvent(at: place, of: .task(task))
+        }
+        if topic.hasPrefix("hypha.context."), let change = event["data"], change["erased"] == nil,
+            let key = change["key"]?.text, let namespace = change["namespace"]?.text
+        {
+            deliveries.noteEvent(at: place, of: .key(key, namespace: namespace))
         }
         return place
     }

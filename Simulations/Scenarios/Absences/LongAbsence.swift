@@ -14,24 +14,19 @@ struct LongAbsence: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .longAbsence(size: 3, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func write(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
-            let request = Request.make(value == nil ? .delete : .put, "/api/context/\(AgentAction.namespace)/\(key)")
-            let body = value.map { Array(#"{"value":\#($0)}"#.utf8) } ?? []
-            try cluster.expect(200..<300, "writes succeed during a partition", request, body, at: node)
-        }
         try cluster.setUpAgents()
-        for key in ["kept", "gone-here", "gone-there", "changed", "made-again"] { try write(key, 1, at: 0) }
+        for key in ["kept", "gone-here", "gone-there", "changed", "made-again"] { try cluster.writeKey(key, 1, at: 0) }
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
         try cluster.isolate([2])
         for (key, value, node) in [
             ("gone-here", nil, 0), ("gone-there", nil, 2), ("changed", 2, 2), ("made-again", nil, 1),
             ("made-again", 3, 1), ("new-here", 4, 0), ("new-there", 5, 2),
         ] {
-            try write(key, value, at: node)
+            try cluster.writeKey(key, value, at: node)
         }
         // Write filler on both sides until retention has dropped the entries above. They can then be replicated only by
         // merging the nodes' states.
-        for number in 0..<4 * cluster.options.keptEntries { try write("filler", number, at: number % 2 * 2) }
+        for number in 0..<4 * cluster.options.keptEntries { try cluster.writeKey("filler", number, at: number % 2 * 2) }
         try cluster.passAYear()
         // Restart a node: its record of the writes that it has seen, which a merge needs to tell a deleted key from a
         // new one, must survive that.
