@@ -42,8 +42,7 @@ USES = {name + "-stream" * stream: partial(use, stream=stream) for name, use in 
     "models-anthropic": lambda target: clients.models(target.anthropic()),
     "claude-code-tools": clients.claude_code,
     "codex": clients.codex,
-    # Ollama's parser attributes every call to the tool for web search, which has no name.
-    "codex-tools": partial(clients.codex, prompt="Call exec_command.", flags=("-c", "web_search=disabled")),
+    "codex-tools": partial(clients.codex, prompt="Call exec_command."),
 }
 # Prefixes of the uses that each server refuses.
 UNSUPPORTED = {

@@ -67,7 +67,7 @@ def test_each_reading_after_a_hosted_call_is_reserved(one, gateways, providers):
     provider = providers(default=lambda request: message([]) if request.path == MESSAGES else responses(request.body | {"tools": []}))
     gateways([one], providers={"p": {"url": provider.url, "context_tokens": 200_000},
                                "strict": {"url": provider.url, "hosted_tool_tokens": 500_000, "hosted_tool_calls": 1},
-                               "chat": {"url": providers().url, "dialects": ["chat"]}},
+                               "chat": {"url": providers().url, "dialects": ["chat"], "optional_tools": ["web_search"]}},
              models={"m": "p/big", "strict": "strict/big", "translated": "chat/big"})
     five, fetch = {"max_tool_calls": 5}, {"type": "web_fetch_20250910", "max_uses": 2}
     for path, body, tokens, added in [

@@ -45,6 +45,7 @@ def served(three, gateways, providers):
     provider = providers()
     settings = {kind: {"kind": kind, "url": provider.url} for kind in UNKNOWN_PATHS}
     settings |= {"claude": anthropic_provider(provider), "chat": {"kind": "vllm", "url": provider.url, "dialects": ["chat"]}}
+    settings["chat"]["optional_tools"] = ["web_search"]
     models = {name: f"{name}/big" for name in settings} | {"either": ["claude/big", "openai/big"]}
     return gateways(three, providers=settings, models=models), provider
 

@@ -306,7 +306,7 @@ def test_the_client_of_a_python_task_passes_its_starters_on(hypha_node, tmp_path
         task.client.wait_for_task(task.client.post_task(text, to="inner").id)
         return task.client.execute(inner, text)
 
-    configuration = {"providers": {"p": {"url": providers(default=completion()).url}}}
+    configuration = {"providers": {"p": {"url": providers(default=completion()).url}}, "models": {"*": "p/*"}}
     gateway = Gateway(tmp_path, [SimpleNamespace(url=hypha_node.urls[0])], configuration)
     try:
         hypha_node.serve(inner, outer)

@@ -166,8 +166,8 @@ def claude_code(target: Target) -> Outcome:
                    [(block["name"], block["input"]) for block in blocks if block["type"] == "tool_use"], result["num_turns"])
 
 
-def codex(target: Target, prompt: str = QUESTION, flags: tuple[str, ...] = ()) -> Outcome:
-    *events, last = run_agent(target, "hypha_codex", *flags, "exec", "--json", "--skip-git-repo-check", prompt)
+def codex(target: Target, prompt: str = QUESTION) -> Outcome:
+    *events, last = run_agent(target, "hypha_codex", "exec", "--json", "--skip-git-repo-check", prompt)
     items = [event["item"] for event in events if event["type"] == "item.completed"]
     calls = [item["command"] for item in items if item["type"] == "command_execution"]
     return Outcome([item["text"] for item in items if item["type"] == "agent_message"], last["type"],

@@ -30,6 +30,8 @@ package struct GatewayConfiguration: JSONRecord {
     private(set) var providers: [Name: Provider] = [:]
     /// The routes for each name, the preferred one first.
     private(set) var models: [Name: [ModelRoute]] = [:]
+    /// Whether the file has no routes, so that each provider serves only the models that it lists.
+    var followsLists: Bool { declaredModels == nil }
 
     package static let fields: [JSONField<Self>] = [
         .field("providers", \.declaredProviders, .entries(of: .record, atMost: 64, keyBytes: 1...64)),
@@ -43,8 +45,7 @@ package struct GatewayConfiguration: JSONRecord {
     ]
 
     package static let example = """
-        {"providers": {"openai": {"url": "https://api.openai.com/v1", "key_env": "OPENAI_API_KEY"}},
-         "models": {"*": ["openai/*"]}}
+        {"providers": {"openai": {"url": "https://api.openai.com/v1", "key_env": "OPENAI_API_KEY"}}}
         """
 
     /// The file for a gateway that has none: the model servers on this machine, at their default ports.
@@ -85,10 +86,10 @@ package struct GatewayConfiguration: JSONRecord {
             throw .invalid(field: "providers.\(name)", "a provider's name must not contain a slash")
         }
         guard let declaredModels else {
-            let first = declaredProviders.first { !$0.value.isDiscovered }
-            return models[ModelRoute.wildcard] = first.map {
-                [ModelRoute(provider: $0.key, model: ModelRoute.wildcard)]
+            let routes = declaredProviders.filter { !$0.value.isDiscovered }.map {
+                ModelRoute(provider: $0.key, model: ModelRoute.wildcard)
             }
+            return models[ModelRoute.wildcard] = routes.isEmpty ? nil : routes
         }
         for (name, choices) in declaredModels {
             models[name] = try choices.all.map { (text) throws(NodeError) in
@@ -143,6 +144,8 @@ struct Provider: JSONRecord {
     private(set) var hostedToolCalls = 5
     /// The most that the result of one hosted search is assumed to have.
     private(set) var hostedToolTokens = 20_000
+    /// Prefixes of the types of hosted tools that a translation may leave out.
+    private(set) var optionalTools: [String] = []
 
     fileprivate(set) var name: Name = "", key = ""
     /// The `objects` of each tenant that the gateway serves.
@@ -168,6 +171,7 @@ struct Provider: JSONRecord {
         .field("context_tokens", \.contextTokens, .integer(16...100_000_000)),
         .field("hosted_tool_calls", \.hostedToolCalls, .integer(1...HostedToolUse.mostCalls)),
         .field("hosted_tool_tokens", \.hostedToolTokens, .integer(0...100_000_000)),
+        .field("optional_tools", \.optionalTools, .list(of: .text(bytes: 1...64), count: 0...32)),
         .ifSet("length_field", \.declaredLengthField, .choice),
     ]
 

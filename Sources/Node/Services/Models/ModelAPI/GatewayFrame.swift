@@ -178,15 +178,19 @@ extension GatewayFrame {
         package var outlivesConnection = false
         /// Under a budget, a secret with which the gateway can report the usage at any node.
         package var receipt: Name?
+        /// The provider's names of the further models that the request may run, such as advisors and fallbacks.
+        package var otherModels: [Name] = []
+        /// The most that those models may use, beside the tokens of the requested one.
+        package var otherTokens = TokenUsage()
 
         /// The tokens of the call if each choice has this length.
         package func tokens(length: Int) -> TokenUsage {
             TokenUsage(
-                promptTokens: min(inputTokens + marginTokens, TokenUsage.range.upperBound),
-                completionTokens: length * choices)
+                promptTokens: min(inputTokens + marginTokens + otherTokens.promptTokens, TokenUsage.range.upperBound),
+                completionTokens: length * choices + otherTokens.completionTokens)
         }
 
-        package static let maximumChoices = 1_024
+        package static let maximumChoices = 1_024, maximumOtherModels = 16
         package static let fields: [JSONField<Self>] = [
             .field("input", \.inputTokens, TokenUsage.count), .field("output", \.outputTokens, TokenUsage.count),
             .field("choices", \.choices, .integer(1...maximumChoices)), .flag("needs_cap", \.needsCap),
@@ -194,6 +198,8 @@ extension GatewayFrame {
             .ifSet("receipt", \.receipt, .name),
             .field("basis", \.basis, .choice), .field("margin", \.marginTokens, TokenUsage.count),
             .ifSet("uncapped", \.uncappedTokens, TokenUsage.count),
+            .field("others", \.otherModels, .list(of: .name, count: 0...maximumOtherModels)).omitting(json: "[]"),
+            .field("other_tokens", \.otherTokens, .record),
         ]
 
         package init() {}
@@ -232,10 +238,13 @@ extension GatewayFrame {
         package var failure: AttemptFailure?
         /// That of the estimate.
         package var receipt: Name?
+        /// The parts of `usage` that the provider attributes to other models than the route's.
+        package var otherUsage: [Name: TokenUsage] = [:]
 
         package static let fields: [JSONField<Self>] = [
             .ifSet("usage", \.usage, .record), .flag("estimated", \.isEstimated), .ifSet("bound", \.bound, .record),
             .ifSet("failure", \.failure, .record), .ifSet("receipt", \.receipt, .name),
+            .field("others", \.otherUsage, .map(of: .record, atMost: Estimate.maximumOtherModels)).omitting(json: "{}"),
         ]
 
         package init() {}
@@ -300,6 +309,16 @@ package struct TokenUsage: Equatable, JSONRecord {
     }
 
     package var total: Int { promptTokens + completionTokens }
+
+    /// Combines each count with that of another usage, and keeps the results valid.
+    package func combined(with other: TokenUsage, by operation: (Int, Int) -> Int) -> TokenUsage {
+        var result = self
+        for count in [\Self.promptTokens, \.completionTokens, \.cachedTokens, \.cacheWriteTokens] {
+            let value = operation(self[keyPath: count], other[keyPath: count])
+            result[keyPath: count] = min(max(value, 0), Self.range.upperBound)
+        }
+        return result
+    }
 }
 
 // MARK: - Announcements
@@ -346,6 +365,10 @@ package struct Announcement: JSONRecord {
     package var pooled: [Name: [ModelRoute]] = [:]
     /// The models that the providers of wildcard routes list; nil except in the response to `listModels`.
     package var listed: [Name]?
+    /// For each provider whose wildcard route takes only the models that it lists: these models.
+    package var wildcardLimits: [Name: [Name]] = [:]
+    /// The providers with discovery whose models are unknown, because they have not listed them yet.
+    package var undiscovered: [Name] = []
     package var retry = Retry()
     /// For each provider, 16 hexadecimal digits that identify its server at all gateways and across restarts.
     package var servers: [Name: Name] = [:]
@@ -362,9 +385,22 @@ package struct Announcement: JSONRecord {
         .ifSet("listed", \.listed, .list(of: .name, count: 0...maximumModels)), .field("retry", \.retry, .record),
         .field("servers", \.servers, .map(of: .name(bytes: 16...16), atMost: 64)), .flag("discovers", \.discovers),
         .field("started_ms", \.startedMs, .integer(0...1 << 52)),
+        .field("limits", \.wildcardLimits, .map(of: .list(of: .name, count: 0...maximumModels), atMost: 64)),
+        .field("undiscovered", \.undiscovered, .list(of: .name, count: 0...64)),
     ]
 
     package init() {}
+
+    /// Whether any of its providers is asked for its models.
+    package var hasLists: Bool { discovers || models[ModelRoute.wildcard] != nil }
+
+    /// Whether a list has a model, or a dated version of it. Anthropic lists `NAME-YYYYMMDD`, and also takes `NAME`.
+    package static func list(_ models: [Name], has model: Name) -> Bool {
+        models.contains { listed in
+            guard let rest = listed.text.dropping(prefix: model.text) else { return false }
+            return rest.isEmpty || rest.utf8.count == 9 && rest.hasPrefix("-2") && UInt32(rest.dropFirst()) != nil
+        }
+    }
 }
 
 /// The effect of a request on a server's running calls, as far as its list of models reveals the software.

@@ -58,7 +58,10 @@ package struct RequestedModel: Sendable {
             let part = body.extracting(start..<min(end, start + 2_048)).array
             guard let blank = part.firstRange(of: [13, 10, 13, 10]), let name = fieldName(in: part[..<blank.lowerBound])
             else { throw .invalid("a part of the form has no plain name in Content-Disposition") }
-            guard name == "model" else { continue }
+            guard name == "model" else {
+                guard VendorJSON.choosesModels(String(name.prefix { $0 != "[" })) else { continue }
+                throw .invalid(field: name.shown, "a form can name only one model; leave this part out")
+            }
             guard found == nil else { throw .invalid(field: "model", "appears twice; send it once") }
             let value = start + blank.upperBound..<max(start + blank.upperBound, end - 2)
             found = (value.count <= 256 ? body.extracting(value).string : "", value)

@@ -26,6 +26,13 @@ package enum VendorJSON {
         name.utf8.contains { $0 >= 128 || (65...90).contains($0) } ? name.uppercased().lowercased() : name
     }
 
+    /// Whether a field's name says that it chooses models, as in `model`, `draft_model` or `context_window_fallbacks`.
+    package static func choosesModels(_ name: String) -> Bool {
+        let name = folded(name)
+        return name.contains("fallback")
+            || ["model", "models", "model_id", "modelid", "model_name", "model_list"].contains(where: name.hasSuffix)
+    }
+
     /// Throws if only some servers would take a name for that of a guarded field.
     package static func checkCase(of name: String, prefix: String = "") throws(NodeError) {
         guard case let lower = folded(name), lower != name, guardedFields.contains(lower) else { return }

@@ -106,8 +106,8 @@ struct Attempt: Sendable {
     var charge: Name?
     /// See `GatewayFrame.Estimate.receipt`.
     var receipt: Name?
-    /// The price when the provider was called.
-    var price: Price?
+    /// The prices when the provider was called.
+    var prices = CallPrices()
     /// The gateway's latest bound on the usage of a stream that stops with its connection.
     var progress: (usage: TokenUsage, at: Instant)?
 }

@@ -64,7 +64,7 @@ extension Models {
         guard let attempt = attempts[number], let id = attempt.call else { return }
         switch (frame, attempt.phase) {
         case (.estimate(let estimate), .offered) where calls[id]?.purpose == .estimate:
-            respond(to: id, with: estimate, for: attempt.target.route, &tx)
+            respond(to: id, with: estimate, at: attempt.target, &tx)
         case (.estimate(let estimate), .offered):
             attempts[number]?.receipt = estimate.receipt
             attempts[number]?.phase = .admitting(estimate, shortSince: nil)
@@ -110,8 +110,10 @@ extension Models {
         }
     }
 
-    private func limitKeys(of call: ModelCall, _ route: ModelRoute, _ tx: borrowing Transaction) -> [Name] {
-        let models = ([call.model] + route.model.modelSpellings).map { LimitScope(.model, $0) }
+    private func limitKeys(of call: ModelCall, _ route: ModelRoute, others: [Name], _ tx: borrowing Transaction)
+        -> [Name]
+    {
+        let models = ([call.model] + ([route.model] + others).flatMap(\.modelSpellings)).map { LimitScope(.model, $0) }
         let scopes = [LimitScope(.cluster, ""), LimitScope(.provider, route.provider)] + models
         return call.endpoint.isCount
             ? [] : Limits.applying(to: scopes + call.payers.names.map { LimitScope(.agent, $0) }, tx)
@@ -125,11 +127,11 @@ extension Models {
             return false
         }
         guard let permit = attempt.permit else {
-            let keys = limitKeys(of: call, attempt.target.route, tx)
+            let keys = limitKeys(of: call, attempt.target.route, others: estimate.otherModels, tx)
             guard !keys.isEmpty else { return true }
             // With the margin, a rate limit would refuse requests of a fraction of its size.
             var counted = estimate
-            counted.marginTokens = 0
+            (counted.marginTokens, counted.otherTokens) = (0, TokenUsage())
             attempts[number]?.permit = try limits.request(keys, for: counted, &tx)
             return false
         }
@@ -157,9 +159,7 @@ extension Models {
         guard let attempt = attempts[number], let call = calls[id],
             case .admitting(let estimate, let shortSince) = attempt.phase
         else { return false }
-        let (route, payer) = (
-            attempt.target.route, call.payers.names + [call.worker?.task ?? "", estimate.needsCap ? "open" : ""]
-        )
+        let payer = call.payers.names + [call.worker?.task ?? "", estimate.needsCap ? "open" : ""]
         let size = estimate.tokens(length: estimate.outputTokens).total
         guard size < blocked[payer] ?? .max else { return false }
         let allowances =
@@ -168,12 +168,16 @@ extension Models {
         if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
             allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
         }
-        let price = try tx.price(of: route)
-        attempts[number]?.price = price
+        let prices = try prices(of: call, at: attempt.target, with: estimate.otherModels, &tx)
+        attempts[number]?.prices = prices
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)
             if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
-            let (ceiling, queuedMs) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs)
+            for model in estimate.otherModels {
+                let refusals = allowances.compactMap { $0.refusal(of: model, at: prices.others[model]) }
+                if let refusal = refusals.first { throw refusal }
+            }
+            let (ceiling, queuedMs) = (prices.highest?.ceiling, attempt.queuedMs ?? tx.nowMs)
             attempts[number]?.queuedMs = queuedMs
             func reserve(_ urgency: Spending.Urgency) throws(NodeError) -> Spending.Verdict {
                 try tx.atomically { tx in
@@ -261,7 +265,7 @@ extension Models {
                 let length = min(seen.completionTokens + unseen, reserved.tokens.completionTokens)
                 ending.bound = TokenUsage(promptTokens: seen.promptTokens, completionTokens: length)
                 // The prompt may have been written to the provider's cache.
-                attempts[number]?.price = reserved.price
+                attempts[number]?.prices = CallPrices(own: reserved.price)
             }
         }
         end(number, ending, awaitsReport: ending.isEstimated && ending.bound == nil, &tx)
@@ -335,10 +339,13 @@ extension Models {
     ) throws {
         var (usage, isSent) = (TokenUsage?.none, false)
         if case .running = attempt.phase { (usage, isSent) = (ending.usage, ending.failure?.kind != .busy) }
-        var price = attempt.price
+        var price = attempt.prices.highest
         if usage != nil, ending.isEstimated, let reservation = attempt.reservation {
             (usage, price) = ending.bound.map { ($0, price) } ?? (reservation.tokens, reservation.price)
         }
+        let model = attempt.target.route.model
+        var parts = usage.map { [CallPart(model: model, tokens: $0, price: price)] } ?? []
+        if let usage, !ending.isEstimated { parts = attempt.prices.parts(of: usage, by: model, ending.otherUsage) }
         let staysOpen = awaitsReport && attempt.charge != nil && attempt.receipt != nil
         if let id = attempt.charge {
             ownCharges.remove(id)
@@ -347,17 +354,16 @@ extension Models {
         // Each step runs even if an earlier one fails, because each also releases memory.
         let settling = Result {
             guard let reservation = attempt.reservation else { return }
-            try tx.with(Spending.self) { try $0.settle(reservation, used: usage ?? TokenUsage(), at: price, &$1) }
+            try tx.with(Spending.self) { try $0.settle(reservation, used: parts, &$1) }
             if !staysOpen, let name = attempt.charge.map(DocumentKind.modelCharge.name), tx.documents.exists(name) {
                 try tx.put(name, [.remove])
             }
         }
         if let permit = attempt.permit { try limits.release(permit, tokens: isSent ? usage?.total ?? 0 : nil, &tx) }
-        if let usage, !staysOpen {
-            let priced = Usage(model: attempt.target.route.model, usage, price: price)
+        for part in staysOpen ? [] : parts {
             try tx.with(Tasks.self) {
                 try $0.count(
-                    priced, by: attempt.agent, payers: attempt.payers, for: attempt.worker,
+                    part.usage, by: attempt.agent, payers: attempt.payers, for: attempt.worker,
                     isEstimated: ending.isEstimated, &$1)
             }
         }

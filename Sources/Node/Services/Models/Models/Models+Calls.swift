@@ -83,6 +83,40 @@ extension Models {
         }
     }
 
+    /// Refuses a route that a `not` grant of the caller, or of the starter of its work, excludes.
+    func checkIsNotDenied(_ route: ModelRoute, requestedAs model: Name, to call: ModelCall, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        let names = route.model.modelSpellings
+        for name in names { try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, name) } }
+        for grant in call.worker?.modelDenials ?? []
+        where ([model] + names).contains(where: { grant.pattern.matches($0.canonical.span.bytes) }) {
+            throw .forbidden("the caller who started this work has the grant `\(grant)`, which forbids this")
+        }
+    }
+
+    /// The prices of a route, and of the other models that the request names. The provider gets those names as they are.
+    ///
+    /// - Throws: 403 or 400 unless the caller could also call each of those models at that provider.
+    func prices(of call: ModelCall, at target: Pool.Target, with others: [Name], _ tx: inout Transaction)
+        throws(NodeError) -> CallPrices
+    {
+        var prices: [Name: Price] = [:]
+        for model in others {
+            let route = ModelRoute(provider: target.route.provider, model: model)
+            try tx.acting(as: call.caller) { try $0.check(.use, .model, model) }
+            try checkIsNotDenied(route, requestedAs: model, to: call, &tx)
+            let served = pool.candidates(for: model, tx) + pool.candidates(for: Name(route.description), tx)
+            guard served.contains(where: { $0.target == Pool.Target(gateway: target.gateway, route: route) }) else {
+                throw .invalid(
+                    "the request also names the model \(model.shown), which the gateway does not serve at "
+                        + "\(route.provider.shown); leave it out, or give it a route in the gateway's file")
+            }
+            prices[model] = try tx.price(of: route)
+        }
+        return CallPrices(own: try tx.price(of: target.route), others: prices)
+    }
+
     /// The routes that the call may still try in this round or a later one. `problem` says why others were left out.
     func routes(
         of call: ModelCall, _ allowances: [Allowance], _ tx: inout Transaction
@@ -92,12 +126,7 @@ extension Models {
         where !call.excluded.contains(candidate.target) {
             let route = candidate.target.route
             do throws(NodeError) {
-                let names = route.model.modelSpellings
-                for name in names { try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, name) } }
-                for grant in call.worker?.modelDenials ?? []
-                where ([call.model] + names).contains(where: { grant.pattern.matches($0.canonical.span.bytes) }) {
-                    throw .forbidden("the caller who started this work has the grant `\(grant)`, which forbids this")
-                }
+                try checkIsNotDenied(route, requestedAs: call.model, to: call, &tx)
             } catch {
                 problem = problem ?? error
                 continue
@@ -184,9 +213,11 @@ extension Models {
         }
         // No list from the time when the server was busy counts as new.
         let start = call.sawBusyServerAt?.advanced(milliseconds: Self.listFreshMs) ?? call.since
+        let needsWildcardLists = busy != nil || candidates.isEmpty
         return now < start.advanced(milliseconds: Self.listWaitMs)
             && awaitsLists(
-                since: start, from: { $0.discovers || busy != nil && $0.models[ModelRoute.wildcard] != nil }, &tx)
+                since: start, from: { $0.discovers || needsWildcardLists && $0.models[ModelRoute.wildcard] != nil }, &tx
+            )
     }
 
     private func missingRoute(for model: Name, _ tx: borrowing Transaction) -> NodeError {
@@ -196,6 +227,16 @@ extension Models {
         }
         guard !pool.gateways.isEmpty else {
             return .unavailable("no model gateway is connected to this node; start one with `hypha llm`")
+        }
+        if let route = pool.withheldRoute(for: model) {
+            let advice = "give the name a route in the gateway's file, or request \(route.description.shown)"
+            guard let provider = pool.undiscoveredProvider else {
+                return NodeError(
+                    .notFound, "no provider lists \(model.shown); to use a provider anyway, \(advice)", field: "model")
+            }
+            return .unavailable(
+                "no provider lists \(model.shown), and \(provider.shown), which may have it, is down; start that server. "
+                    + "To use another provider, \(advice)")
         }
         let note =
             pool.unpolledProvider(since: tx.now).map { ", and gains the new ones of \($0.shown) once that is idle" }

@@ -51,15 +51,16 @@ extension Models {
     }.with { $0.maximumBodyBytes = ModelEndpoint.maximumBodyBytes }
 
     mutating func respond(
-        to id: RequestID, with estimate: GatewayFrame.Estimate, for route: ModelRoute, _ tx: inout Transaction
+        to id: RequestID, with estimate: GatewayFrame.Estimate, at target: Pool.Target, _ tx: inout Transaction
     ) {
         do throws(NodeError) {
-            let price = try tx.price(of: route)
+            guard let call = calls[id] else { return }
+            let (route, prices) = (target.route, try prices(of: call, at: target, with: estimate.otherModels, &tx))
             let prompt = TokenUsage(promptTokens: estimate.typicalInputTokens, completionTokens: 0)
             let view = CallEstimate(
-                route: route, prompt: Usage(model: route.model, prompt, price: price),
+                route: route, prompt: Usage(model: route.model, prompt, price: prices.own),
                 highest: Usage(
-                    model: route.model, estimate.tokens(length: estimate.outputTokens), price: price?.ceiling))
+                    model: route.model, estimate.tokens(length: estimate.outputTokens), price: prices.highest?.ceiling))
             tx.clients.relay(id, status: 200, headers: [("Content-Type", "application/json")], body: view.encoded())
             remove(id, &tx)
         } catch {

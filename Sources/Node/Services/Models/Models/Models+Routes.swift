@@ -91,7 +91,8 @@ extension Models {
     private static func route(_ endpoint: ModelEndpoint) -> Route<Self> {
         Route(
             .post, endpoint.path, summary(of: endpoint),
-            about: "The request and the response are those of the vendor's API. It needs the grant `use model NAME`.",
+            about:
+                "The request and the response are those of the vendor's API. Each model in it needs `use model NAME`.",
             tag: tag(endpoint), needs: [.use(.model)], traits: .read,
             statuses: [
                 200: "The provider's response.", 404: "No gateway serves this model.",
@@ -184,8 +185,7 @@ extension Models {
     ) { (models, input: ListHeaders, tx) -> Response<ModelList> in
         let isWaiting =
             input.cacheControl != "only-if-cached"
-            && models.awaitsLists(
-                since: tx.call.startedAt, from: { $0.discovers || $0.models[ModelRoute.wildcard] != nil }, &tx)
+            && models.awaitsLists(since: tx.call.startedAt, from: \.hasLists, &tx)
         let list = ModelList(
             models: models.pool.names.sorted().filter { tx.may(.use, .model, $0) }.map(ListedModel.init))
         let response = Response.ok(list).changingHead { $0.namesAccount = true }
@@ -204,7 +204,7 @@ extension Models {
     ) { (models, path: ModelPath, tx) -> Response<ListedModel> in
         guard !models.pool.candidates(for: path.model, tx).isEmpty else {
             let error = NodeError.notFound("there is no model \(path.model.shown); GET /v1/models lists the models")
-            guard models.awaitsLists(since: tx.call.startedAt, from: \.discovers, &tx) else { throw error }
+            guard models.awaitsLists(since: tx.call.startedAt, from: \.hasLists, &tx) else { throw error }
             return .wait(for: listKey, ms: Int(listWaitMs), else: try .refused(error))
         }
         return .ok(ListedModel(id: path.model))

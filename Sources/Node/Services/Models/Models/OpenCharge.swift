@@ -18,7 +18,7 @@ struct OpenCharge: JSONRecord {
     /// How long a charge waits for its report. It exceeds a gateway's default timeout.
     static let patienceMs: UInt64 = 660_000
 
-    var node = ReplicaID(0), usage = Usage(), price: Price?
+    var node = ReplicaID(0), usage = Usage(), prices = CallPrices()
     var agent: Name = "", payers = Payers()
     /// The attempt at a task for which the call was made.
     var task: Name?, token: Int?
@@ -26,7 +26,7 @@ struct OpenCharge: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .required("node", \.node, .replica), .required("usage", \.usage, .record),
         .required("agent", \.agent, .anyName), .field("payers", \.payers, .record),
-        .ifSet("task", \.task, .anyName), .ifSet("token", \.token, .count), .ifSet("price", \.price, .record),
+        .ifSet("task", \.task, .anyName), .ifSet("token", \.token, .count), .inline(\.prices),
     ]
 }
 
@@ -44,7 +44,7 @@ extension Models {
         let charge = OpenCharge(
             node: tx.cluster.me,
             usage: Usage(model: attempt.target.route.model, reservation.tokens, price: reservation.price),
-            price: attempt.price, agent: attempt.agent, payers: attempt.payers, task: attempt.worker?.task,
+            prices: attempt.prices, agent: attempt.agent, payers: attempt.payers, task: attempt.worker?.task,
             token: attempt.worker.map { Int($0.token.rawValue) })
         try tx.putOrCreate(
             DocumentKind.modelCharge.name(id), [OpenCharge.stored.set(charge), Hold.stored.set(reservation.hold)])
@@ -86,21 +86,24 @@ extension Models {
             worker = try tx.with(Tasks.self) { try $0.worker(charge.agent, of: task, token: charge.token, $1) }
         }
         try tx.atomically { [worker] tx in
-            var usage: Usage? = charge.usage
+            var usages = [charge.usage]
             if let report, report.usage == nil || !report.isEstimated || report.bound != nil {
-                let used = report.isEstimated ? report.bound : report.usage
+                let (model, prices) = (charge.usage.model, charge.prices)
+                let parts =
+                    report.isEstimated
+                    ? report.bound.map { [CallPart(model: model, tokens: $0, price: prices.highest)] }
+                    : report.usage.map { prices.parts(of: $0, by: model, report.otherUsage) }
                 let hold = try Hold.stored.value(of: id, tx) ?? Hold()
-                try tx.with(Spending.self) {
-                    try $0.settle(hold, of: charge.node, used: used ?? TokenUsage(), at: charge.price, &$1)
-                }
-                usage = used.map { Usage(model: charge.usage.model, $0, price: charge.price) }
+                try tx.with(Spending.self) { try $0.settle(hold, of: charge.node, used: parts ?? [], &$1) }
+                usages = parts?.map(\.usage) ?? []
             }
             try tx.put(DocumentKind.modelCharge.name(id), [.remove])
-            guard let usage else { return }
-            try tx.with(Tasks.self) {
-                try $0.count(
-                    usage, by: charge.agent, payers: charge.payers, for: worker,
-                    isEstimated: report?.isEstimated ?? true, &$1)
+            for usage in usages {
+                try tx.with(Tasks.self) {
+                    try $0.count(
+                        usage, by: charge.agent, payers: charge.payers, for: worker,
+                        isEstimated: report?.isEstimated ?? true, &$1)
+                }
             }
         }
         return .onChange

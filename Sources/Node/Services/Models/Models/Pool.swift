@@ -113,7 +113,29 @@ struct Pool: Sendable {
     /// Whether the providers of these wildcard routes list models, and not this one.
     func isUnlisted(_ model: Name, at candidates: [Candidate]) -> Bool {
         let listed = candidates.compactMap { gateways[$0.target.gateway]?.announcement.listed }.joined()
-        return !listed.isEmpty && !listed.contains(model)
+        return !listed.isEmpty && !Announcement.list(Array(listed), has: model)
+    }
+
+    /// A provider that may have any model, because it has been down since its gateway started.
+    var undiscoveredProvider: Name? { gateways.values.flatMap(\.announcement.undiscovered).min() }
+
+    /// Whether a name without a route of its own may take a wildcard route.
+    ///
+    /// The name may be that of a local model whose server is down, and the route may lead out of the network. So while
+    /// such a server's models are unknown, a provider without discovery gets only the names that it lists.
+    private func wildcard(_ route: ModelRoute, of session: SessionID, takes model: Name) -> Bool {
+        guard let gateway = gateways[session] else { return false }
+        if let limit = gateway.announcement.wildcardLimits[route.provider] {
+            return Announcement.list(limit, has: model)
+        }
+        return undiscoveredProvider == nil || gateway.providers[route.provider]?.polls != nil
+            || Announcement.list(gateway.announcement.listed ?? [], has: model)
+    }
+
+    /// A wildcard route that does not take a name, and would take it after its provider's name.
+    func withheldRoute(for model: Name) -> ModelRoute? {
+        let open = routes { $0.models[ModelRoute.wildcard] ?? [] }.filter { $0.1.model == ModelRoute.wildcard }
+        return open.map(\.1.provider).min().map { ModelRoute(provider: $0, model: model) }
     }
 
     /// The names that clients can request, except those that only a wildcard matches and no provider lists.
@@ -152,7 +174,7 @@ struct Pool: Sendable {
         }
         let isWildcard = found.isEmpty
         if isWildcard, lostGateway(of: model, now: tx.now) == nil {
-            found = routes { $0.models[ModelRoute.wildcard] ?? [] }
+            found = routes { $0.models[ModelRoute.wildcard] ?? [] }.filter { wildcard($0.1, of: $0.0, takes: model) }
         }
         tx.meter.charge(steps: 10 * (gateways.count + found.count))
         if let wanted = call?.server { found.removeAll { server(of: Target(gateway: $0.0, route: $0.1)) != wanted } }

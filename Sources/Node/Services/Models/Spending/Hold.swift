@@ -38,11 +38,12 @@ extension Spending {
     /// Replaces the amount that `node` has reserved with a usage. That node's stake may have moved since, so the refund
     /// goes to the ledger as a whole.
     package mutating func settle(
-        _ hold: Hold, of node: ReplicaID, used: TokenUsage, at price: Price?, _ tx: inout Transaction
+        _ hold: Hold, of node: ReplicaID, used: [CallPart], _ tx: inout Transaction
     )
         throws(NodeError)
     {
-        let (cost, field) = (Charge(used, price), Ledger.refunds[Name("\(node)")])
+        let cost = Charge(tokens: UInt64(used.tokens), microdollars: UInt64(used.microdollars.rounded(.up)))
+        let field = Ledger.refunds[Name("\(node)")]
         for key in hold.ledgers where tx.documents.exists(DocumentKind.ledger.name(key)) {
             var ledger = try Ledger(key, &entries, tx)
             // A budget that was deleted and created again has less on record.

@@ -82,6 +82,17 @@ package struct Price: JSONRecord {
         return ceiling
     }
 
+    /// The price that has the higher of each two rates.
+    func raised(to other: Price) -> Price {
+        func higher(_ rate: KeyPath<Price, Double?>) -> Double {
+            max(self[keyPath: rate] ?? input, other[keyPath: rate] ?? other.input)
+        }
+        var raised = Price()
+        (raised.input, raised.output) = (max(input, other.input), higher(\.output))
+        (raised.cachedInput, raised.cacheWriteInput) = (higher(\.cachedInput), higher(\.cacheWriteInput))
+        return raised
+    }
+
     /// The cost of a call, in millionths of a dollar.
     func microdollars(for usage: TokenUsage) -> Double {
         let cached = min(usage.cachedTokens, usage.promptTokens)

@@ -248,17 +248,17 @@ package struct Spending: Service, ~Copyable {
 
     /// Replaces a reservation with the call's usage, which may also be higher.
     package mutating func settle(
-        _ reservation: Reservation, used: TokenUsage, at price: Price?, _ tx: inout Transaction
+        _ reservation: Reservation, used: [CallPart], _ tx: inout Transaction
     ) throws(NodeError) {
         for key in reservation.allowances.map(\.key) {
             let rest = (running[key] ?? Charge()) - reservation.charge
             running[key] = rest == Charge() ? nil : rest
         }
-        let exact = min(price?.microdollars(for: used) ?? 0, 1e18)
+        let exact = used.microdollars
         for key in reservation.allowances.map(\.key) where tx.documents.exists(DocumentKind.ledger.name(key)) {
             var ledger = try Ledger(key, &entries, tx)
             let due = exact - (roundedUp[key] ?? 0)
-            let charge = Charge(tokens: UInt64(used.total), microdollars: UInt64(max(0, due.rounded(.up))))
+            let charge = Charge(tokens: UInt64(used.tokens), microdollars: UInt64(max(0, due.rounded(.up))))
             roundedUp[key] = Double(charge.microdollars) - due
             for unit in Unit.allCases { ledger.spend(Int64(charge[unit]) - Int64(reservation.charge[unit]), unit) }
             try writeSpending(ledger, running: running[key] ?? Charge(), &tx)

@@ -16,7 +16,8 @@ struct LLMCommand: Command {
             Every node then serves OpenAI's and Anthropic's APIs at /v1. Without a configuration file, the gateway
             announces the models of Ollama, llama.cpp and vLLM on this machine. The file lists providers and models:
             {"providers": {"openai": {"url": "https://api.openai.com/v1", "key_env": "OPENAI_API_KEY"}},
-            "models": {"*": ["openai/*"]}}
+            "models": {"writer": ["openai/gpt-4o"]}}
+            Without "models", each provider serves the models that it lists.
             If the nodes require tokens, set HYPHA_TOKEN to one with the role gateway.
             """,
         examples: [

@@ -19,7 +19,7 @@ struct HostedToolUse: Sendable {
     /// MCP server, the caller can fill the context.
     private static let searches = ["web_search", "tool_search"]
     /// Prefixes of the types of Anthropic's tools that have `max_uses`.
-    private static let countedTools = ["web_search", "web_fetch"]
+    private static let countedTools = ["web_search", "web_fetch", "advisor"]
 
     private typealias Tool = (type: String, definition: JSONValue)
 
@@ -27,8 +27,10 @@ struct HostedToolUse: Sendable {
     private(set) var changes: [String: JSONValue] = [:]
     /// The limit in `changes`.
     private(set) var addedLimit: Int?
-    /// The most calls, and the most readings after the first.
-    private var calls = 0, readings = 0
+    /// The most calls.
+    private(set) var calls = 0
+    /// The most readings after the first.
+    private var readings = 0
     private var ownTokens = 0, tokensPerCall = 0, contextTokens = 0
     /// Whether the response shows each call as it begins.
     private var showsCalls = false

@@ -19,7 +19,10 @@ struct ResponseMeter {
     private let endpoint: ModelEndpoint
     private let estimate: GatewayFrame.Estimate
     private let tools: HostedToolUse
+    private let otherModels: OtherModels
     private var reported = TokenUsage()
+    /// The model that the response names, and the parts of `reported` for which the provider names one.
+    private var model: String?, iterations: [(model: String?, tokens: TokenUsage)] = []
     /// Whether `reported` is final. Anthropic's streams report the prompt first.
     private(set) var hasUsage = false
     /// Whether a choice has had a finish reason.
@@ -38,7 +41,11 @@ struct ResponseMeter {
     init(_ request: ProviderRequest, began: ContinuousClock.Instant) {
         (endpoint, estimate, output) = (request.target, request.estimate, OutputTally(began: began))
         tools = request.isTranslated ? HostedToolUse() : request.hostedTools
+        otherModels = request.isTranslated ? OtherModels() : request.otherModels
     }
+
+    /// The parts of `usage` that belong to the request's other models.
+    var otherUsage: [Name: TokenUsage] { otherModels.usage(in: iterations.isEmpty ? [(model, usage)] : iterations) }
 
     /// The most that the provider may bill for a response without a final usage. `limit` covers all choices.
     func bound(limit: Int, isComplete: Bool) -> TokenUsage {
@@ -62,7 +69,7 @@ struct ResponseMeter {
 
     /// Reads a whole response. Throws if it reports an error despite its status.
     mutating func read(response: JSONValue) throws(AttemptFailure) {
-        id = response["id"]?.string
+        (id, model) = (response["id"]?.string, response["model"]?.string)
         note(response["usage"])
         try Self.checkForError(in: response)
         if !hasUsage {
@@ -78,6 +85,7 @@ struct ResponseMeter {
         let type = event["type"]?.string ?? ""
         let choices = event["choices"]?.elements
         id = id ?? event["response"]?["id"]?.string
+        model = (event["message"] ?? event["response"] ?? event)["model"]?.string ?? model
         let stops = choices?.contains { $0["finish_reason"]?.string != nil } ?? false
         // Some servers report the usage so far in every chunk.
         note(event["usage"] ?? event["response"]?["usage"], isFinal: choices?.isEmpty ?? true || stops || hasStopped)
@@ -122,7 +130,19 @@ struct ResponseMeter {
         return usage
     }
 
+    private static func tokens(ofIteration part: JSONValue) -> TokenUsage {
+        func count(_ key: String) -> Int { part[key]?.double?.whole(in: 0...1 << 32) ?? 0 }
+        var tokens = TokenUsage(promptTokens: count("input_tokens"), completionTokens: count("output_tokens"))
+        tokens.cachedTokens = count("cache_read_input_tokens")
+        tokens.cacheWriteTokens = count("cache_creation_input_tokens")
+        tokens.promptTokens += tokens.cachedTokens + tokens.cacheWriteTokens
+        return tokens
+    }
+
     private mutating func note(_ usage: JSONValue?, isFinal: Bool = true) {
+        if let parts = usage?["iterations"]?.elements {
+            iterations = parts.map { ($0["model"]?.string, Self.tokens(ofIteration: $0)) }
+        }
         guard let usage = usage.map(Self.includingIterations) else { return }
         func count(_ value: JSONValue?) -> Int? { value?.double.map { $0.whole(in: TokenUsage.range) } }
         let details = usage["prompt_tokens_details"] ?? usage["input_tokens_details"]

@@ -86,7 +86,10 @@ struct ProviderCall {
             // Speech has no usage, and is billed by its input.
             (ending.usage, ending.isEstimated) = (meter.usage, !meter.hasUsage && request.target != .speech)
             if ending.isEstimated { ending.bound = bound(after: ending.failure) }
-            if meter.hasUsage { learn(from: meter.usage) }
+            if meter.hasUsage {
+                ending.otherUsage = meter.otherUsage
+                learn(from: ending.otherUsage.values.reduce(meter.usage) { $0.combined(with: $1, by: -) })
+            }
         }
         return (ending.failure == nil || hasBegun ? takeFrames() : [], ending)
     }

@@ -35,6 +35,7 @@ struct ProviderRequest: Sendable {
     private var parsed: (json: JSONValue, translation: Translation?)?
     private var length = RequestedLength()
     private(set) var hostedTools = HostedToolUse()
+    private(set) var otherModels = OtherModels()
     /// The length limit that the node has told the gateway to add.
     var cap: Int?
     private var choices = Adaptation.Choices()
@@ -117,6 +118,11 @@ struct ProviderRequest: Sendable {
             hostedTools = try HostedToolUse(
                 json, at: target, of: provider, ownTokens: max(worstTokens, referredTokens) + estimate.outputTokens,
                 contextTokens: contextTokens, isBudgeted: offer.isBudgeted)
+            otherModels = try OtherModels(in: removingFallbacks(from: json), beside: offer.route.model)
+            let own = reservation.tokens(length: estimate.outputTokens)
+            estimate.otherModels = otherModels.names
+            estimate.otherTokens = otherModels.mostTokens(
+                beside: own, toolCalls: hostedTools.calls, longestOutput: longestOutput, contextTokens: contextTokens)
         }
         if hostedTools.reservedTokens > max(worstTokens, referredTokens) { estimate.basis = .tools }
         if !estimate.needsCap, offer.endpoint == .chat, !isTranslated, json["max_tokens"] ?? .null == .null,
@@ -229,7 +235,11 @@ struct ProviderRequest: Sendable {
         }
         var changes = lengthChanges(to: json, cap: cap)
         if let cap, cap != length.limit { fitThinking(of: json, into: cap, in: &changes) }
-        setModel(of: json, in: &changes)
+        changes["model"] = .name(offer.route.model)
+        for (name, field, value) in fallbackRemovals(in: json, extra: changes["extra_body"]) {
+            changes[field] = value
+            dropped.add(name)
+        }
         if !isTranslated { changes.merge(hostedTools.changes) { $1 } }
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
@@ -257,23 +267,27 @@ struct ProviderRequest: Sendable {
         if (own ?? nested)?["type"] == "disabled" { dropped.add("thinking") }
     }
 
-    /// OpenRouter and LiteLLM also take models from other fields, which would evade the route's grants and its price.
-    private mutating func setModel(of json: JSONValue, in changes: inout [String: JSONValue]) {
-        let model = JSONValue.name(offer.route.model)
-        changes["model"] = model
+    /// The changes that remove the fallbacks of OpenRouter and LiteLLM, with their names in `Hypha-Dropped`. Those servers
+    /// do not report each model's usage, and a gateway has fallbacks of its own. `extra` replaces the `extra_body`.
+    private func fallbackRemovals(in json: JSONValue, extra: JSONValue?)
+        -> [(name: String, field: String, value: JSONValue)]
+    {
+        var removals: [(name: String, field: String, value: JSONValue)] = []
         for name in VendorJSON.fallbackFields
         where json[name]?.elements?.isEmpty == false && !provider.isAnthropic {
-            changes[name] = name == "models" ? [model] : []
-            dropped.add(name)
+            removals.append((name, name, .array(name == "models" ? [.name(offer.route.model)] : [])))
         }
         if case .object(let fields)? = json["context_window_fallback_dict"], !fields.isEmpty {
-            changes["context_window_fallback_dict"] = .object([])
-            dropped.add("context_window_fallback_dict")
+            removals.append(("context_window_fallback_dict", "context_window_fallback_dict", .object([])))
         }
-        if let extra = changes["extra_body"] ?? json["extra_body"], extra["model"] ?? extra["models"] != nil {
-            changes["extra_body"] = extra.setting(["model": nil, "models": nil])
-            dropped.add("extra_body.model")
+        if let extra = extra ?? json["extra_body"], extra["model"] ?? extra["models"] != nil {
+            removals.append(("extra_body.model", "extra_body", extra.setting(["model": nil, "models": nil])))
         }
+        return removals
+    }
+
+    private func removingFallbacks(from json: JSONValue) -> JSONValue {
+        fallbackRemovals(in: json, extra: nil).reduce(json) { $0.setting([$1.field: $1.value]) }
     }
 
     private var translatedLength: Int? {

@@ -126,6 +126,13 @@ final class Providers: Sendable {
         configuration.providers[route.provider].flatMap(models)?[route.model] ?? ModelLimits()
     }
 
+    /// Without routes, a provider takes only the models that it lists. The only provider of a file takes all names if it
+    /// turns out to list none, as an Azure deployment does.
+    private func isLimitedToList(_ provider: Provider) -> Bool {
+        guard configuration.followsLists else { return false }
+        return configuration.providers.count > 1 || !withServer(provider.serverID) { $0.listsNothing(provider.name) }
+    }
+
     /// The file's routes, and one for each discovered model. The models of a server that has stopped responding stay, so
     /// that calls for them fail instead of going to a wildcard route.
     func announcement(as name: String, listsWildcards: Bool) -> Announcement {
@@ -139,9 +146,13 @@ final class Providers: Sendable {
             let models = models(of: provider)?.keys.sorted() ?? []
             guard provider.isDiscovered else {
                 listed += models
+                if isLimitedToList(provider) {
+                    announcement.wildcardLimits[provider.name] = Array(models.prefix(Announcement.maximumModels))
+                }
                 continue
             }
             announcement.discovers = true
+            if self.models(of: provider) == nil { announcement.undiscovered.append(provider.name) }
             for model in models where announcement.pooled.count < Announcement.maximumModels - 1 {
                 // Ollama accepts a name without its default tag.
                 for name in model.text.hasSuffix(":latest") ? [model, Name(String(model.text.dropLast(7)))] : [model]
@@ -222,8 +233,10 @@ final class Providers: Sendable {
             let provider = configuration.providers[name]
         else { return }
         Task {
-            let (before, result) = (models(of: provider), await poll(provider))
+            let (before, wasLimited) = (models(of: provider), isLimitedToList(provider))
+            let result = await poll(provider)
             withServer(server) { $0.endPoll(result, now: .now) }
+            if isLimitedToList(provider) != wasLimited { changes.add(1, ordering: .relaxed) }
             if case .list(let list) = result, list.models != before {
                 changes.add(1, ordering: .relaxed)
                 if provider.isDiscovered {
@@ -251,6 +264,7 @@ final class Providers: Sendable {
             if state.withLock({ $0.reported.insert(provider.name).inserted }) {
                 printError("\(provider.name) at \(provider.server): \(ProviderCall.failure(for: error).message)")
             }
+            if let status = (error as? AttemptFailure)?.status, status == 429 || status >= 500 { return .failed }
             guard let error = error as? ConnectionError else { return .noList }
             return error.kind == .timedOut ? .silent : .unreachable
         }

@@ -16,6 +16,8 @@ struct ServerState: Sendable {
     enum PollResult: Sendable {
         case list(ModelList)
         case noList, unreachable, silent
+        /// It has responded with an error that may pass.
+        case failed
         /// It was stopped, because it kept a call waiting.
         case abandoned
     }
@@ -32,6 +34,8 @@ struct ServerState: Sendable {
         /// Requests before this time are ignored.
         var freshUntil: Instant?
         var responses = 0
+        /// Whether the provider has shown that it has no list.
+        var hasNoList = false
 
         func isDue(now: Instant) -> Bool { if case .at(let time) = schedule { time <= now } else { false } }
     }
@@ -55,6 +59,10 @@ struct ServerState: Sendable {
 
     func isFailing(now: Instant) -> Bool { restingUntil.map { now < $0 } ?? false }
     func list(of provider: Name) -> ModelList? { catalogs[provider]?.list }
+
+    func listsNothing(_ provider: Name) -> Bool {
+        catalogs[provider].map { $0.list?.models.isEmpty ?? $0.hasNoList } ?? false
+    }
 
     /// Adds the server's part to the status of one of its providers.
     func describe(_ provider: Name, in status: inout ProviderStatus, now: Instant) {
@@ -131,7 +139,8 @@ struct ServerState: Sendable {
             (catalog.list, tolerance, failedConnections, restingUntil) = (list, list.tolerance, 0, nil)
             if tolerance != .concurrent { pause = nil }
             catalog.responses += 1
-        case .noList:
+        case .noList, .failed:
+            if case .noList = result { catalog.hasNoList = true }
             (failedConnections, restingUntil) = (0, nil)
             catalog.responses += 1
         case .unreachable,
@@ -141,7 +150,11 @@ struct ServerState: Sendable {
             // The server may be working for another client.
             (pause, lifetime) = (catalog.list == nil || tolerance == .concurrent ? Self.rest : nil, Self.rest)
         }
-        if !catalog.isDiscovered { (pause, lifetime) = (nil, Self.wildcardLifetime) }
+        if !catalog.isDiscovered {
+            // Calls may depend on the first list, so a provider that was down is asked again soon.
+            let isKnown = catalog.list != nil || catalog.hasNoList
+            (pause, lifetime) = (nil, isKnown ? Self.wildcardLifetime : max(lifetime, .seconds(1)))
+        }
         (catalog.schedule, catalog.freshUntil) = (pause.map { .at(now + $0) } ?? .onDemand, now + lifetime)
         catalogs[name] = catalog
     }

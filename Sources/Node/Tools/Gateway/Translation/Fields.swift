@@ -2,7 +2,7 @@ import HyphaClient
 import JSON
 import ModelAPI
 
-/// Reads a JSON object for translation, and drops every field that was not read.
+/// Reads a JSON object for translation, and drops every field that was not read, unless it offers tools.
 ///
 /// All request translators read through this type, so a field that a vendor adds later is named to the client. New
 /// content comes as a new `type`, which the translators refuse. A null is the same as a missing field.
@@ -10,6 +10,10 @@ struct Fields {
     /// Collects the dropped hints from all objects of a request.
     final class Log {
         var dropped = DroppedHints()
+        /// See `Provider.optionalTools`.
+        let optionalTools: [String]
+
+        init(optionalTools: [String] = []) { self.optionalTools = optionalTools }
     }
 
     private var rest: [(key: String, value: JSONValue)] = []
@@ -25,9 +29,26 @@ struct Fields {
         guard case .object(let all) = value else { throw AttemptFailure(.invalid, "\(path): expected an object") }
         var fields = Fields(rest: all.filter { $0.value != .null }, path: path, prefix: prefix, log: log)
         let result = try body(&fields)
-        for unread in fields.rest { fields.noteDropped(unread.key) }
+        for (key, value) in fields.rest {
+            guard !offersTools(key, value) else { throw fields.unsupported(key) }
+            fields.noteDropped(key)
+        }
         return result
     }
+
+    /// Whether a field gives the model tools, or holds a field that does, to judge by its name.
+    private static func offersTools(_ key: String, _ value: JSONValue) -> Bool {
+        let endings = ["tools", "toolsets", "functions", "plugins", "servers", "search_options", "search_parameters"]
+        let isTools = endings.contains(where: VendorJSON.folded(key).hasSuffix)
+        switch value {
+        case .array(let elements): return isTools && !elements.isEmpty
+        case .object(let fields): return isTools || key == "extra_body" && fields.contains(where: offersTools)
+        case .null, .bool, .number, .string: return false
+        }
+    }
+
+    /// Whether the gateway's file lets a translation leave out the tools of this type.
+    func isOptional(tool type: String) -> Bool { log.optionalTools.contains(where: type.hasPrefix) }
 
     func noteDropped(_ key: String) { log.dropped.add(prefix + key) }
 

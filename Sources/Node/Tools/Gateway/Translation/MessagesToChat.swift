@@ -24,7 +24,12 @@ enum MessagesToChat {
             switch try tool.requiredText("type") {
             case "tool_definition" where isOffered: try tool.requiredObject("definition") { try define(&$0) }
             case "tool_reference":
-                if let at = positions[try tool.requiredText("name")] { entries[at].isOffered = isOffered }
+                let name = try tool.requiredText("name")
+                if let at = positions[name] {
+                    entries[at].isOffered = isOffered
+                } else if isOffered, !tool.isOptional(tool: name) {
+                    throw tool.unsupported("name", .string(name))
+                }
             case let type: throw tool.unsupported("type", .string(type))
             }
         }

@@ -74,15 +74,17 @@ struct ResponsesTools {
 
 /// Decides on the tools that only the vendor can run.
 ///
-/// Coding agents offer a web search with every request, beside their own tools, and work without it. Such a tool is a
-/// hint, unless the request has no other tool. Tools that reach the client's own data, such as a file search, are content.
+/// A model that lacks a tool responds without it, and the client would not notice. So a request with such a tool is refused,
+/// unless the gateway's file declares the tool optional and the request has others.
 struct HostedTools {
-    private static let optionalTypes = ["web_search", "web_fetch", "tool_search", "image_generation", "advisor"]
-
     private var refusal: AttemptFailure?
 
     mutating func drop(_ tool: inout Fields, type: String) throws {
-        guard Self.optionalTypes.contains(where: type.hasPrefix) else { throw tool.unsupported("type", .string(type)) }
+        guard tool.isOptional(tool: type) else {
+            var failure = tool.unsupported("type", .string(type))
+            failure.message += ". To have it left out, add its type to the provider's optional_tools"
+            throw failure
+        }
         refusal = refusal ?? tool.unsupported("type", .string(type))
         tool.dropWhole(type: type)
     }

@@ -4,7 +4,7 @@ import ModelAPI
 
 /// A request in another dialect than the client's, with Chat Completions as the intermediate form.
 ///
-/// *Content* is anything that the model reads, or that the client needs in the response. A request whose content would
+/// *Content* is anything that the model reads or may call, or that the client needs in the response. A request whose content would
 /// be lost is refused. All other fields are *hints*: without a translation, they are dropped and named to the client.
 struct Translation: Sendable {
     /// The hints that have a translation, which not every provider accepts.
@@ -26,7 +26,7 @@ struct Translation: Sendable {
         length: Int,
         omitting omitted: Set<String>
     ) throws {
-        let log = Fields.Log()
+        let log = Fields.Log(optionalTools: provider.optionalTools)
         switch offer.endpoint {
         case .responses:
             let (chat, tools) = try ResponsesToChat.request(request, isForMessages: target == .messages, log)
