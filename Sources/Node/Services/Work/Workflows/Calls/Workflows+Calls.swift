@@ -47,16 +47,18 @@ extension Workflows {
             try checkMayStart(call: terms, after: earlier, tx)
         }
         if entry.isDetached, state.record.line.resetChildren.contains(id) {
-            try checkCanContinue(detached: id, forced: state.record.forcedRetry, tx)
+            try checkCanContinue(detached: id, by: agent, forced: state.record.forcedRetry, tx)
         }
         return (id, terms, workflow)
     }
 
     /// The function may never read the outcome of a detached call, so a child that cannot follow a retry refuses the call.
-    private mutating func checkCanContinue(detached id: Name, forced: ForcedRetry?, _ tx: borrowing Transaction)
+    private mutating func checkCanContinue(
+        detached id: Name, by caller: Author, forced: ForcedRetry?, _ tx: borrowing Transaction
+    )
         throws(NodeError)
     {
-        do throws(NodeError) { _ = try childToRetry(id, forced: forced, tx) } catch {
+        do throws(NodeError) { _ = try childToRetry(id, by: caller, forced: forced, tx) } catch {
             guard error.category == .absent || error.status == 409 else { throw error }
             throw .invalid(field: "name", "its child cannot continue: \(error.message)")
         }
@@ -88,7 +90,7 @@ extension Workflows {
     {
         let (id, terms, workflow) = try child(forCall: entry, request, after: 0, of: state, tx)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
-            try resume(child: id, of: state.record, &tx)
+            try resume(child: id, of: state.record, by: terms.definer, &tx)
             return id
         }
         // A new child would repeat the completed steps of the deleted one. The call fails with `deleted` instead.
@@ -141,14 +143,14 @@ extension Workflows {
     }
 
     /// Adopts a child that exists. One that another line has started keeps its outcome, and only a reset retries it.
-    private mutating func resume(child id: Name, of caller: TaskRecord, _ tx: inout Transaction)
+    private mutating func resume(child id: Name, of caller: TaskRecord, by author: Author, _ tx: inout Transaction)
         throws(NodeError)
     {
         index.isUnneeded[id] = nil
         documents.recheck(id)
         guard caller.line.resetChildren.contains(id) else { return }
         // A child that cannot be retried gives the call its failure again.
-        do throws(NodeError) { try retry(child: id, forced: caller.forcedRetry, &tx) } catch {
+        do throws(NodeError) { try retry(child: id, by: author, forced: caller.forcedRetry, &tx) } catch {
             if error.status != 409 { throw error }
         }
     }

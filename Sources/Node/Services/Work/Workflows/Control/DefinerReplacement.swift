@@ -4,7 +4,8 @@ import Engine
 import JSON
 import ServiceKit
 
-/// In a retry or a fork, replaces a definer whose access was revoked with the same subject's valid credential.
+/// Replaces the credential of an author with the one that the same subject has now: in a retry always, and in a fork if
+/// the access of a definer was revoked.
 struct DefinerReplacement: JSONRecord {
     var revoked = Author()
     var current = Author()
@@ -19,10 +20,15 @@ extension ExecutionTerms {
     func applying(_ replacements: [DefinerReplacement]) -> ExecutionTerms {
         var terms = self
         for replacement in replacements {
+            if terms.author == replacement.revoked { terms.author = replacement.current }
             terms.definers = terms.definers.map { $0 == replacement.revoked ? replacement.current : $0 }
         }
         return terms
     }
+}
+
+extension Author {
+    fileprivate func isSameSubject(as other: Author) -> Bool { subject == other.subject && account == other.account }
 }
 
 extension Workflows {
@@ -35,17 +41,61 @@ extension Workflows {
         return false
     }
 
-    /// The replacements with which an execution can be retried, or forked by `forker`.
+    /// The replacements with which a retry runs on the rights that the authors of an execution have now.
     ///
+    /// - Parameter caller: The author who makes a call again, or who requests the retry.
     /// - Throws: 403 if a definer whose access was revoked has none.
-    mutating func replacements(for execution: Execution, forker: Author? = nil, _ tx: borrowing Transaction)
+    mutating func replacements(toRetry execution: Execution, by caller: Author?, _ tx: borrowing Transaction)
+        throws(NodeError) -> [DefinerReplacement]
+    {
+        guard tx.cluster.has(.ownedWork) else { return try replacements(for: execution, tx) }
+        let terms = execution.terms
+        var inherited: [DefinerReplacement]?
+        if let parent = execution.parent?.execution {
+            inherited = try find(parent, for: .node, tx)?.rounds.replacements
+        }
+        let (parents, stored) = (terms.applying(inherited ?? []), try storedDefiner(of: execution, tx))
+        var found: [DefinerReplacement] = []
+        for (old, ofParent) in zip([terms.author] + terms.definers, [parents.author] + parents.definers) {
+            guard !found.contains(where: { $0.revoked == old }) else { continue }
+            let isCallers = terms.call == nil ? terms.parent == nil && old == terms.author : old == terms.definer
+            let candidates = [old == terms.definer ? stored : nil, isCallers ? caller : nil, ofParent].compactMap { $0 }
+            for candidate in candidates where candidate.isSameSubject(as: old) {
+                // The starter also pays, under the name of its agent.
+                guard old != terms.author || old.agent == candidate.agent, try !hasLostAccess(candidate, tx) else {
+                    continue
+                }
+                if candidate != old { found.append(DefinerReplacement(revoked: old, current: candidate)) }
+                break
+            }
+        }
+        return try found + replacements(for: execution, after: found, tx)
+    }
+
+    /// The caller who last defined the workflow of an execution, unless it has another version now.
+    private mutating func storedDefiner(of execution: Execution, _ tx: borrowing Transaction) throws(NodeError)
+        -> Author?
+    {
+        let name = execution.terms.workflow
+        return isStored(execution.workflow, as: name, tx) ? try Ownership(of: .workflow, name, tx)?.author : nil
+    }
+
+    /// The replacements for the definers whose access was revoked, with which an execution can be retried, or forked by
+    /// `forker`. The definers in `known` need none.
+    ///
+    /// - Throws: 403 if one has no replacement.
+    mutating func replacements(
+        for execution: Execution, forker: Author? = nil, after known: [DefinerReplacement] = [],
+        _ tx: borrowing Transaction
+    )
         throws(NodeError) -> [DefinerReplacement]
     {
         var found: [DefinerReplacement] = []
         for revoked in execution.terms.definers where try hasLostAccess(revoked, tx) {
+            guard !known.contains(where: { $0.revoked == revoked }) else { continue }
             let candidates =
                 try currentDefiners(of: execution, ofAnyVersion: forker != nil, tx) + [forker].compactMap { $0 }
-            let same = candidates.filter { $0.subject == revoked.subject && $0.account == revoked.account }
+            let same = candidates.filter { $0.isSameSubject(as: revoked) }
             var current: Author?
             for candidate in same where current == nil {
                 if try !hasLostAccess(candidate, tx) { current = candidate }

@@ -70,7 +70,9 @@ extension Workflows {
         }
         let order = RetryOrder(
             for: .execution(id), round: known.rounds.current + 1, isForced: request.isForced, &tx)
+        let retrier = Author(tx.caller, tx)
         try checkIsRetryable(known, order, tx)
+        try checkAuthors(of: known, retriedBy: retrier, order, tx)
         if let child = try checkDescendants(from: Family(known), order, tx) {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
@@ -83,7 +85,7 @@ extension Workflows {
         // A new round is parsed from scratch, and `known` may have outlived its blob in memory. A request can wait for
         // the blob only until it writes.
         try tx.prefetchDetails(of: [DocumentKind.execution.name(id)])
-        let stamp = try beginRound(of: known, forced: order.forced, &tx)
+        let stamp = try beginRound(of: known, by: retrier, forced: order.forced, &tx)
         if request.isForced {
             tx.audit("retry.forced", ["execution_id": .name(id), "workflow": .name(known.terms.workflow)] as JSONValue)
         }
@@ -112,13 +114,18 @@ extension Workflows {
     /// Continues a child that has failed, or was cancelled with its parent, when its step or call begins again. It does
     /// nothing to a child that is running or has completed.
     ///
+    /// - Parameter caller: The author who makes a call again; nil for the child of a step.
     /// - Throws: 409 if the child cannot continue, and 503 while it is still stopping.
-    mutating func retry(child id: Name, forced: ForcedRetry?, _ tx: inout Transaction) throws(NodeError) {
-        if let child = try childToRetry(id, forced: forced, tx) { try beginRound(of: child, forced: forced, &tx) }
+    mutating func retry(child id: Name, by caller: Author? = nil, forced: ForcedRetry?, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        guard let child = try childToRetry(id, by: caller, forced: forced, tx) else { return }
+        try beginRound(of: child, by: caller, forced: forced, &tx)
     }
 
-    /// The checks of `retry(child:forced:_:)`. Nil for a child that is running or has completed.
-    mutating func childToRetry(_ id: Name, forced: ForcedRetry?, _ tx: borrowing Transaction) throws(NodeError)
+    /// The checks of `retry(child:by:forced:_:)`. Nil for a child that is running or has completed.
+    mutating func childToRetry(_ id: Name, by caller: Author?, forced: ForcedRetry?, _ tx: borrowing Transaction)
+        throws(NodeError)
         -> Execution?
     {
         let child = try execution(id, for: .node, tx)
@@ -126,6 +133,7 @@ extension Workflows {
         guard child.end != nil, child.status != .completed else { return nil }
         let order = RetryOrder(reaching: child, forced: forced)
         try checkIsRetryable(child, order, tx)
+        try checkAuthors(of: child, retriedBy: caller, order, tx)
         try Self.checkExist(child.childrenToRetry, order, tx)
         return child
     }
@@ -152,21 +160,28 @@ extension Workflows {
             throw order.refusal(afterCleanup: "\(subject) \(reason)")
         }
         try execution.checkCapacity(for: [])
+    }
+
+    /// Refuses a retry for which an author has no valid credential.
+    private mutating func checkAuthors(
+        of execution: Execution, retriedBy caller: Author?, _ order: RetryOrder, _ tx: borrowing Transaction
+    ) throws(NodeError) {
         let starter = execution.terms.author
-        if try hasLostAccess(starter, tx) {
+        // The starter of a call of a posted task is its worker.
+        if !execution.terms.isForPostedTask, try hasLostAccess(starter, tx) {
             throw .forbidden(
                 "the access of \(starter.name.shown), who started execution \(execution.id.shown), was revoked, so it "
                     + "cannot be retried; \(order.advice)")
         }
-        _ = try mandate(of: execution.terms.applying(try replacements(for: execution, tx)), tx)
+        _ = try mandate(of: execution.terms.applying(try replacements(toRetry: execution, by: caller, tx)), tx)
     }
 
     /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
     mutating func checkDescendants(from root: Family, _ order: RetryOrder, _ tx: borrowing Transaction)
         throws(NodeError) -> Name?
     {
-        var (parents, remaining) = ([root], Self.maximumCheckedDescendants)
-        while let parent = parents.popLast(), remaining > 0 {
+        var (parents, remaining) = ([(root, isInCall: false)], Self.maximumCheckedDescendants)
+        while let (parent, isInCall) = parents.popLast(), remaining > 0 {
             try Self.checkExist(parent.children, order, tx)
             let ids = parent.children.filter { index.all[$0]?.status != .completed }.prefix(remaining)
             remaining -= ids.count
@@ -179,19 +194,24 @@ extension Workflows {
                     try Self.checkMayForceRetry(of: child, tx)
                 }
                 try checkIsRetryable(child, order, tx)
-                parents.append(Family(child))
+                // A call has the credential of the worker that makes it again, which is not known yet.
+                let isCalled = (isInCall || child.terms.call != nil) && tx.cluster.has(.ownedWork)
+                if !isCalled { try checkAuthors(of: child, retriedBy: nil, order, tx) }
+                parents.append((Family(child), isCalled))
             }
         }
         return nil
     }
 
     @discardableResult
-    private mutating func beginRound(of execution: Execution, forced: ForcedRetry?, _ tx: inout Transaction)
+    private mutating func beginRound(
+        of execution: Execution, by caller: Author?, forced: ForcedRetry?, _ tx: inout Transaction
+    )
         throws(NodeError)
         -> HybridTimestamp
     {
         let (id, terms) = (execution.id, execution.terms)
-        let replaced = try replacements(for: execution, tx)
+        let replaced = try replacements(toRetry: execution, by: caller, tx)
         let retry = ExecutionRetry(
             round: execution.rounds.current + 1, steps: execution.stepsToRetry.map { execution.workflow.steps[$0].id },
             atMs: tx.nowMs, incarnation: execution.incarnation, replacements: replaced.isEmpty ? nil : replaced,
