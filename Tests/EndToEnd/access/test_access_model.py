@@ -148,4 +148,6 @@ def test_the_model_follows_the_documentation():
     assert grants.may_act("ada") and not grants.may_read(Place("mailbox", "bob", ("bob", "carl")))
     assert not Grants().may_read(Place("topic", "jobs"))
     assert grants.may_read(Place("model", "big")) and not Grants("ada", ["reader"]).may_write(Place("model", "big"))
+    assert grants.may_read(Place("task", "t", ("ada",))) and not grants.may_read(Place("task", "t", ("bob",)))
+    assert grants.may_write(Place("group", "g")) and not grants.may_remove(Place("group", "g"))
     assert grants.may_read(Place("costs")) and not grants.may_write(Place("costs", "budgets"))

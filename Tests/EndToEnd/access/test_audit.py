@@ -88,6 +88,8 @@ def test_every_deletion_and_change_of_rights_or_credits_is_audited(secured):
 
     for key in "abc":
         root.ok("PUT", f"/api/context/n/{key}", {"value": CONTENT})
+    root.ok("PUT", "/api/conversations/c/k", {"value": CONTENT})
+    audited("DELETE", "/api/conversations/c", "context.deleted", {"prefix": "%@/c/"})
     audited("DELETE", "/api/context/n/a", "context.deleted", {"namespace": "n", "key": "a"})
     audited("POST", "/api/batch", "context.deleted", {"namespace": "n", "key": "b"},
             {"writes": [{"method": "DELETE", "context": {"namespace": "n", "key": "b"}}]})

@@ -36,8 +36,8 @@ def test_a_task_is_published_with_the_grants_of_its_worker(shared):
     poster, mark = shared.agent(secret(), NO_TOPIC, role="agent"), secret()
     poster.denied("POST", "/api/events", event("action-requests", source=poster.name))
     with working(denied := worker(shared, NO_TOPIC)):
-        task = post(shared.agent(secret()), denied.name, mark)
-        assert poster.ok("GET", f"/api/tasks/{task}?wait_ms=9000")["status"] == "failed"
+        task = post(other := shared.agent(secret()), denied.name, mark)
+        assert other.ok("GET", f"/api/tasks/{task}?wait_ms=9000")["status"] == "failed"
     assert not requests_with(shared, mark)
     with working(allowed := worker(shared)):
         post(poster, allowed.name, mark)

@@ -302,7 +302,7 @@ def test_a_narrow_worker_at_another_node_gets_only_its_own_tasks(secured):
     with narrow.socket() as socket:
         socket.command({"type": "work", "max": 5})
         poll(lambda: f"`work task {other}`" in operator.get(f"/api/executions/{first}").text, 10, "the execution names the grant")
-        poll(lambda: wide.get(f"/api/executions/{first}").ok, 10, "the execution is replicated")
+        poll(lambda: wide.get(f"/api/tasks/{first}:pay").ok, 10, "the execution is replicated")
         cluster[0].kill()
         third = start(wide, mine)
         assert socket.wait_for(type="task")["data"]["execution_id"] == third

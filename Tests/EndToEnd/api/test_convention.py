@@ -56,6 +56,8 @@ def fill(node):
             ok(node, "POST", f"/api/accounts/{agent}/grants", {"amount": 1})
         for namespace in {"n0", f"n{n}"}:
             ok(node, "PUT", f"/api/context/{namespace}/k{n}", {"value": "word " * (n + 1)})
+        for conversation in {PLACES["id"], f"c{n}"}:
+            ok(node, "PUT", f"/api/conversations/{conversation}/k{n}", {"value": n})
         ok(node, "PUT", f"/api/budgets/agent/a{n}", {"tokens": 100})
         ok(node, "PUT", f"/api/prices/m{n}", {"input": 1})
         ok(node, "PUT", f"/api/prompt-agents/p{n}", {"model": "m"})

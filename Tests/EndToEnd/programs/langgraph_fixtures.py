@@ -8,7 +8,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from hypha_cluster import Retry, idempotency_key, step, workflow
-from hypha_cluster._context_client import conversation_place
+from hypha_cluster._context_client import conversation_path
 from hypha_cluster._frameworks import conversations
 from hypha_cluster.langgraph import Checkpointer, _threads
 from hypha_cluster.testing import LocalCluster, eventually
@@ -176,8 +176,7 @@ def run(cluster, request):
 
 
 def stored(client, config):
-    namespace, prefix = conversation_place(config["configurable"]["thread_id"])
-    return client.request("GET", f"/api/context/{namespace}", params={"prefix": prefix, "limit": 1000})
+    return client.request("GET", conversation_path(config["configurable"]["thread_id"]), params={"limit": 1000})
 
 
 def latest(client, config):

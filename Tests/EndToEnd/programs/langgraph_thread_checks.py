@@ -236,9 +236,9 @@ def test_an_agent_with_a_token_needs_only_the_documented_grants(cluster):
         return Client(cluster.urls, token=admin.request("POST", "/api/access/tokens", {"subject": "guarded", "grants": grants})["token"])
 
     admin, failures["notify"] = cluster.client, 1
-    with client_with() as client, serving(guarded, client=client), pytest.raises(ExecutionFailed, match="needs the grants"):
+    with client_with("not read context conversations.>") as client, serving(guarded, client=client), pytest.raises(ExecutionFailed, match="not read context"):
         admin.execute(guarded, "", conversation="guarded", timeout=60)
-    with client_with("read context conversations.>", "write context conversations.>") as client, serving(guarded, client=client):
+    with client_with() as client, serving(guarded, client=client):
         id = admin.start(guarded, "refund notify", conversation="guarded").id
         admin.approve(cluster.wait_for_approval(id))
         stopped = admin.execute(guarded, "", conversation="guarded", timeout=60)

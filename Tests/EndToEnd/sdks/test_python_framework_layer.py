@@ -447,7 +447,7 @@ def test_a_log_is_appended_once_and_its_cache_notices_a_deletion(cluster):
     assert block(log.read()) == values and block(log.read(before[2])) == [0, 1] and before[-1] == []
     stale = dict(conversations._cache)
     block(log.replace(["summary"]))
-    assert block(log.read()) == ["summary"] and len(list(cluster.client.list_context(namespace=log.namespace, prefix="a/log/"))) == 1
+    assert block(log.read()) == ["summary"] and len(cluster.client.request("GET", "/api/conversations/a?prefix=log/")) == 1
     cluster.client.delete_conversation("a")
     block(log.append("new", "0"))
     conversations._cache.update(stale)
@@ -538,15 +538,15 @@ def test_model_steps_are_counted_once_and_store_prompts_only_on_request(cluster,
     eventually(lambda: (it := client.execution(chat.name).token_usage) and it.prompt_tokens == total, "all calls are counted")
 
 
-def test_a_conversation_names_its_grants_and_continues_after_a_failed_turn(cluster):
+def test_a_conversation_names_a_denial_and_continues_after_a_failed_turn(cluster):
     @agent
     async def guarded(text: str):
         await AgentRun.begin("a").begin_turn(ConversationLog("guarded"))
         raise NonRetryableError(text)
 
     grants = ["act agent guarded", "work task >"]
-    for number, text in enumerate(["add them to the setting `can`", "the first turn", "the second turn"]):
-        more = ["read context conversations.>", "write context conversations.>"] if number else []
+    for number, text in enumerate(["not write context", "the first turn", "the second turn"]):
+        more = [] if number else ["not write context conversations.>"]
         token = cluster.client.request("POST", "/api/access/tokens", {"subject": "guarded", "grants": grants + more})["token"]
         with Client(cluster.urls, token=token) as client, serving(guarded, client=client), pytest.raises(errors.ExecutionFailed, match=text):
             cluster.client.execute(guarded, text if number else "granted", concurrency_key="guarded", timeout=30)

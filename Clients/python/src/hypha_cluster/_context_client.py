@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import AsyncIterator
 from typing import Any, Literal
 
@@ -12,16 +11,11 @@ from ._values import Duration, milliseconds, present, segment
 from .errors import NotFound
 from .models import ContextEntry
 
-#: Conversations share this many namespaces, because a cluster limits both namespaces and their keys.
-_CONVERSATION_NAMESPACES = 1024
 
-
-def conversation_place(id: str) -> tuple[str, str]:
-    """The namespace of a conversation's history, and the prefix of its keys."""
+def conversation_path(id: str) -> str:
     if not isinstance(id, str) or not 1 <= len(id.encode()) <= 256:
         raise ValueError(f"the id of a conversation must be a text of 1 to 256 bytes, not {id!r}")
-    escaped = id.replace("%", "%25").replace("/", "%2F")
-    return f"conversations.{zlib.crc32(id.encode()) % _CONVERSATION_NAMESPACES}", f"{escaped}/"
+    return f"/api/conversations/{segment(id)}"
 
 
 class ContextClient(BaseClient):
@@ -76,10 +70,14 @@ class ContextClient(BaseClient):
         path = f"/api/context/{segment(namespace)}"
         return int((await self.request("DELETE", path, params={"prefix": prefix}, idempotent=False))["deleted"])
 
-    async def delete_conversation(self, id: str) -> None:
-        """Deletes the history that an agent framework has stored for a thread or session. Its executions stay."""
-        namespace, prefix = conversation_place(id)
-        await self.clear_context(namespace=namespace, prefix=prefix)
+    async def delete_conversation(self, id: str, *, owner: str | None = None) -> None:
+        """Deletes the history that an agent framework has stored for a thread or session. Its executions stay.
+
+        The conversation is the caller's own, or for the client of a task that of its starter. An operator can name
+        another `owner`.
+        """
+        choice = self._for_task() if owner is None else {"owner": owner}
+        await self.request("DELETE", conversation_path(id), params=choice, idempotent=False)
 
     async def list_context(
         self,

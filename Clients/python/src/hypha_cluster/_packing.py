@@ -26,6 +26,7 @@ _VALUE_FIELDS = {
     "POST /api/batch": "writes.event.data writes.event.payload.* writes.context.value writes.node.data.*",
     "POST /api/(bus|chats/[^/]+)/messages": "content",
     "PUT /api/context/[^/]+/.+": "value",
+    "PATCH /api/conversations/[^/]+": "set.value",
     "POST /api/tasks": "input parts.data metadata",
     "POST /api/tasks/[^/]+/complete": "result parts.data metadata",
     "POST /api/tasks/[^/]+/input": "text data parts.data metadata",

@@ -8,7 +8,7 @@ extension Aethermind {
     static let logsClearedAt = Stored(DocumentKind(rawValue: "dashboard"), "cleared", .stamp)
 
     static let historyRoutes: [Route<Workflows>] = [
-        Route(.get, "/api/logs", "List log lines, newest first", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/logs", "List log lines, newest first", tag: tag, needs: [.use(.task)]) {
             (workflows: inout Workflows, request: LogRequest, tx) -> Response<LogPage> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
@@ -16,27 +16,27 @@ extension Aethermind {
         },
         Route(
             .get, "/api/agents/{id}/logs", "List an agent's log lines", tag: tag,
-            needs: [.read(.task), .read(.agent)], statuses: [404: "There is no such agent."]
+            needs: [.use(.task), .read(.agent)], statuses: [404: "There is no such agent."]
         ) { (workflows: inout Workflows, request: AgentLogs, tx) -> Response<LogPage> in
             var query = LogQuery()
             query.agent = try request.agent.name(to: .read, workflows, tx)
             return try logs(query, request.window, tx)
         },
-        Route(.get, "/api/executions/{id}/logs", "List an execution's log lines", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/executions/{id}/logs", "List an execution's log lines", tag: tag, needs: [.use(.task)]) {
             (_, request: ExecutionLogs, tx) -> Response<LogPage> in
             var query = LogQuery()
             query.execution = request.execution.id
             return try logs(query, request.window, tx)
         },
         Route(
-            .get, "/api/executions/{id}/trace", "Get an execution's trace", tag: tag, needs: [.read(.task)],
+            .get, "/api/executions/{id}/trace", "Get an execution's trace", tag: tag, needs: [.use(.task)],
             statuses: [404: "There is no such execution."]
         ) { (workflows: inout Workflows, execution: ExecutionPath, tx) -> Response<TraceTree> in
             .ok(try workflows.trace(execution.id, for: tx.caller, tx))
         },
         Route(
             .get, "/api/executions/agent/{agent_id}", "List an agent's executions, newest first", tag: tag,
-            needs: [.read(.task)]
+            needs: [.use(.task)]
         ) { (workflows: inout Workflows, request: AgentExecutions, tx) -> Response<[ExecutionView]> in
             var query = Workflows.ExecutionQuery()
             (query.agent, query.page) = (try workflows.name(of: request.agent, tx), request.page)
@@ -49,7 +49,7 @@ extension Aethermind {
             let now = tx.cluster.uniqueStamp()
             return .noContent(stamp: try tx.set(logsClearedAt, in: "logs", to: now))
         },
-        Route(.get, "/api/costs", "List model calls and their costs", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/costs", "List model calls and their costs", tag: tag, needs: [.use(.task)]) {
             (workflows: inout Workflows, request: CostRequest, tx) -> Response<[CallCost]> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }

@@ -6,7 +6,7 @@ import Work
 
 extension Aethermind {
     static let workflowRoutes: [Route<Workflows>] = [
-        Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.use(.task)]) {
             (workflows: inout Workflows, page: CompletePage, tx) in
             try workflows.definitions(page.page, tx, as: Listed.init)
         },
@@ -23,7 +23,7 @@ extension Aethermind {
         },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution", tag: tag,
-            needs: [.read(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."],
+            needs: [.use(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."],
             audit: .exempt(.readOnly)
         ) { (workflows: inout Workflows, request: EstimateRequest, tx) in
             .ok(try CostEstimate(request.name, &workflows, tx))

@@ -119,7 +119,7 @@ package final class Rights: Equatable, Sendable {
 
     /// The rights of a token's model key. `act` only chooses the agent that a call is charged to.
     package var forModelCalls: Rights {
-        let kept = grants?.all.filter { $0.verb == .use || $0.verb == .act }
+        let kept = grants?.all.filter { $0.kind == .model || $0.verb == .act }
         return Rights(
             subject: subject, isAuthenticated: isAuthenticated,
             grants: Grants(kept ?? [Grant(.use, .model, .everything), Grant(.act, .agent, .everything)]),

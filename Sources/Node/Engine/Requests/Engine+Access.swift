@@ -198,7 +198,8 @@ extension Engine {
             guard grants.allows(.read, .topic, address) else { return false }
             if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
             if event.isChatReview(json), !grants.allowsActing(asAnyOf: ChatReview.reviewers(of: json)) { return false }
-            return declarations.report(on: address)?.isReadable(event, json, with: grants) ?? true
+            guard let report = declarations.report(on: address) else { return true }
+            return report.allows(.read, event, json, with: grants) || takesPart(in: event, json, report, with: grants)
         case .message:
             // A broadcast is delivered to every agent's mailbox, so any caller who can act as an agent may read it.
             if address.isEqual(to: Self.broadcastName) {

@@ -7,11 +7,11 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case read, write
         /// Act as an agent: send under its name, and take or change its resources.
         case act
-        /// Make changes that affect the whole cluster, or change the workflows and schedules of other callers.
+        /// Make changes that affect the whole cluster, or change the work and the queue groups of other callers.
         case manage
         /// Publish on a topic or in a scope with any agent's name as the source, as a bridge does.
         case relay
-        /// Call a model.
+        /// Call a model. For tasks: read the work in which one takes part, and the definition of a workflow.
         case use
         /// The parts of `write task`: define one's own workflows and schedules, start executions and post tasks, and do
         /// tasks as their agent.
@@ -125,13 +125,15 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 
 /// All grants of a caller. Anything that is not granted is refused, and `not` is stronger than any other grant.
 ///
-/// Some names are reserved: the namespaces of shared context that are private to one agent, and for writers the scopes by
-/// which nodes route tasks. A pattern that starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
+/// Some names are reserved: the namespaces of shared context that are private to one agent or hold conversations, and for
+/// writers the scopes by which nodes route tasks. A pattern that starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
 /// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
 /// `write cluster tokens` and `read cluster secrets` are reserved in the same way. A reserved pattern must be decided by its first segment.
 package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
+    /// The namespaces in which the conversations of all callers are stored.
+    private static let conversations = AddressPattern([.text(Array("conversations".utf8)), .tail])
     /// The parts of the cluster for `write cluster tokens` and `manage cluster access`.
     private static let tokens = AddressPattern([.text(Array("tokens".utf8))])
     private static let access = AddressPattern([.text(Array("access".utf8))])
@@ -183,7 +185,9 @@ package struct Grants: Sendable {
         for grant in all + Self.implied(by: all) {
             rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial)
         }
-        for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
+        for verb in Grant.Verb.allCases {
+            rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces, Self.conversations]
+        }
         for verb in [Grant.Verb.write, .relay] { rules[Self.place(verb, .scope)].reserved = [Self.routingScopes] }
         rules[Self.place(.write, .cluster)].reserved = [Self.tokens]
         rules[Self.place(.read, .cluster)].reserved = [AddressPattern([.text(Array(Self.secrets.utf8))])]
@@ -197,12 +201,13 @@ package struct Grants: Sendable {
     }
 
     /// The narrower grants that `write task` and `read task` stand for. A worker sees the tasks that it is given, so
-    /// `work` follows only from both, and a denial of either denies it. `manage cluster access` includes
-    /// `write cluster tokens`.
+    /// `work` follows only from `write` with `read` or `use`, and a denial of any of them denies it.
+    /// `manage cluster access` includes `write cluster tokens`.
     static func implied(by all: [Grant]) -> [Grant] {
         let tasks = all.filter { $0.kind == .task }
-        let (reads, writes) = (tasks.filter { $0.verb == .read }, tasks.filter { $0.verb == .write })
+        let (reads, writes) = (tasks.filter { $0.verb == .read || $0.verb == .use }, tasks.filter { $0.verb == .write })
         var implied = (reads + writes).filter(\.isDenial).map { Grant(.work, .task, $0.pattern, isDenial: true) }
+        implied += reads.filter { $0.verb == .read }.map { Grant(.use, .task, $0.pattern, isDenial: $0.isDenial) }
         for write in writes {
             implied += [Grant.Verb.define, .start].map { Grant($0, .task, write.pattern, isDenial: write.isDenial) }
             for read in reads where !read.isDenial && !write.isDenial {
@@ -234,7 +239,29 @@ package struct Grants: Sendable {
         let isOpen = Grant.Kind.allCases.allSatisfy {
             $0 == .memory || $0 == .model || $0 == .blob || $0 == .capability || rules[Self.place(.read, $0)].isOpen
         }
-        return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory && $0.kind != .blob })
+        guard !isOpen else { return nil }
+        let takesPart = all.contains { $0.verb == .use && $0.kind == .task }
+        return Grants(
+            all.filter { $0.verb == .read ? $0.kind != .memory && $0.kind != .blob : takesPart && $0.concernsOwnWork })
+    }
+
+    /// The same grants without those that select the caller's own work, which differ for every agent of one role.
+    var withoutOwnWork: Grants { Grants(all.filter { !$0.concernsOwnWork }) }
+
+    /// The grants that have the same effect at a node that knows no owners of work (`ClusterFeature.ownedWork`). It reads
+    /// them in forwarded requests, its events name no `WorkReaders`, and its clients keep conversations as plain context.
+    package var beforeOwnedWork: Grants {
+        let added = all.filter { !$0.isDenial }.compactMap { grant -> Grant? in
+            if grant.verb == .use, grant.kind == .task { return Grant(.read, .task, grant.pattern) }
+            guard grant.kind == .context, grant.pattern.startsWithWildcard else { return nil }
+            return grant.pattern.intersection(Self.conversations).map { Grant(grant.verb, .context, $0) }
+        }
+        return added.isEmpty ? self : Grants(all + added)
+    }
+
+    /// The agents that `act` grants name exactly.
+    var namedAgents: [Name] {
+        rules[Self.place(.act, .agent)].granted.compactMap { $0.address.flatMap { Name(canonical: $0.span.bytes) } }
     }
 
     /// The same grants without those for agents' own namespaces, which differ for every agent of one role.
@@ -285,6 +312,9 @@ extension Grant.Kind {
 }
 
 extension Grant {
+    /// Whether it helps to decide if a caller is among the `WorkReaders` of an event.
+    fileprivate var concernsOwnWork: Bool { verb == .act || kind == .task && verb != .read }
+
     /// Appends the grant in binary form. Text would be ambiguous: a name substituted for `{me}` may look like a
     /// wildcard.
     func encode(into out: inout [UInt8]) {

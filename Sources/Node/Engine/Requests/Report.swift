@@ -50,15 +50,16 @@ package struct Report: Equatable, Sendable {
     }
 
     /// Whether the grants cover the event's resource.
-    func isReadable(_ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
+    func allows(_ verb: Grant.Verb, _ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
+        guard grants.allowsSome(verb, kind) else { return false }
         var name = name(on: json.extracting(event.address))
-        if name == nil || subject == .nextSegment, grants.allows(.read, kind, all: .everything) { return true }
+        if name == nil || subject == .nextSegment, grants.allows(verb, kind, all: .everything) { return true }
         if subject == .correlationID, !event.correlation.isEmpty { name = json.extracting(event.correlation).array }
         if subject == .field || subject == .nextSegment, let fields = try? BusFields(json, isStored: true) {
             let value = fields.extras.first { JSONText.matches($0.key, "subject", json) }?.value
             if let value, value.kind == .string { name = JSONText.canonical(JSONText.text(value, json)) }
         }
-        return name.map { grants.allows(.read, kind, $0.span.bytes) } ?? false
+        return name.map { grants.allows(verb, kind, $0.span.bytes) } ?? false
     }
 
     /// The resources that events on the topics of a pattern can refer to.
@@ -78,13 +79,14 @@ extension Engine {
     func missingGrant(toRead topic: String, _ caller: Caller) -> String? {
         let text = JSONText.canonical(topic)
         guard let grants = caller.grants, let report = declarations.report(on: text.span.bytes) else { return nil }
+        let verb: Grant.Verb = report.kind == .task ? .use : .read
         guard let name = report.name(on: text.span.bytes) else {
             let isAllowed =
                 report.subject == .all
-                ? grants.allows(.read, report.kind, all: .everything) : grants.allowsSome(.read, report.kind)
+                ? grants.allows(verb, report.kind, all: .everything) : grants.allowsSome(verb, report.kind)
             return isAllowed ? nil : "read \(report.kind) >"
         }
-        guard !grants.allows(.read, report.kind, name.span.bytes) else { return nil }
+        guard !grants.allows(verb, report.kind, name.span.bytes) else { return nil }
         return "read \(report.kind) \(String(decoding: name, as: UTF8.self).shown)"
     }
 }

@@ -302,7 +302,11 @@ package struct Sessions: Sendable {
         let wantsPrivate = filters.contains {
             $0.kind == .bus && ($0.address ?? .everything).overlaps(Grants.agentNamespaceTopics)
         }
-        let reading = session.caller.rights.reading
+        // The same holds for the grants that select the events of the agent's own work.
+        let wantsWork = filters.contains {
+            $0.kind == .bus && WorkReaders.topics.contains(where: ($0.address ?? .everything).overlaps)
+        }
+        let reading = wantsWork ? session.caller.rights.reading : session.caller.rights.reading?.withoutOwnWork
         let subscription = Subscription(
             filters: filters, form: session.form, wantsCursors: session.wantsCursors,
             agent: wantsChats ? session.agent : nil,

@@ -88,53 +88,14 @@ package struct AgentDirectory: ~Copyable, EngineView {
         }
     }
 
-    /// Whether an agent has a skill, or one that includes it, as a capability or as a resource.
-    package func hasSkill(_ skill: Name, _ agent: Name) -> Bool {
-        guard skill != Self.gatewaySkill else { return isGateway(agent) }
-        let name = DocumentKind.agent.name(agent)
-        engine.meter.charge(steps: 8)
-        let fields = [SkillField.capability, SkillField.resource]
-        if fields.contains(where: { engine.documents.value(of: "\($0)\(skill)", in: name) != nil }) { return true }
-        return engine.documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
-    }
+    package func hasSkill(_ skill: Name, _ agent: Name) -> Bool { engine.hasSkill(skill, agent) }
 
     /// The skills for which `hasSkill` may be true.
-    package func skills(of agent: Name) -> Set<Name> { includedSkills(of: agent).union(ownSkills(of: agent)) }
-
-    private func ownSkills(of agent: Name) -> [Name] {
-        var found: [Name] = []
-        for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
-            let fields = engine.documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
-            found += fields.map { Name($0.name.dropping(bytes: prefix.utf8.count)) }
-        }
-        return found
+    package func skills(of agent: Name) -> Set<Name> {
+        engine.includedSkills(of: agent).union(engine.ownSkills(of: agent))
     }
 
-    /// The capabilities that an agent's own skills include, directly or transitively.
-    private func includedSkills(of agent: Name) -> Set<Name> {
-        if let known = engine.skills.byAgent[agent] { return known }
-        let graph = capabilityGraph
-        var open = ownSkills(of: agent)
-        var found: Set<Name> = []
-        while let skill = open.popLast() {
-            let included = graph[skill] ?? []
-            engine.meter.charge(steps: 4 + included.count)
-            open += included.filter { found.insert($0).inserted }
-        }
-        engine.skills.byAgent[agent] = found
-        return found
-    }
-
-    /// For each capability, those that it includes directly.
-    package var capabilityGraph: [Name: [Name]] {
-        if let known = engine.skills.graph { return known }
-        var graph: [Name: [Name]] = [:]
-        for name in engine.keys(of: .capability) {
-            for other in capabilities(directlyIncluding: name) { graph[other, default: []].append(name) }
-        }
-        engine.skills.graph = graph
-        return graph
-    }
+    package var capabilityGraph: [Name: [Name]] { engine.capabilityGraph }
 
     /// The credits that an agent charges for a task, from `price` in its manifest; 0 by default.
     package func price(of agent: Name) -> Double {
@@ -154,12 +115,7 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return stored.flatMap { TaskDefaults(manifestValue: $0) } ?? TaskDefaults()
     }
 
-    /// The capabilities that are declared to include this one.
-    package func capabilities(directlyIncluding name: Name) -> [Name] {
-        let fields = engine.documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
-        engine.meter.charge(steps: 4 * fields.count)
-        return fields.map { Name($0.name.dropping(bytes: CapabilityField.prefix.utf8.count)) }
-    }
+    package func capabilities(directlyIncluding name: Name) -> [Name] { engine.capabilities(directlyIncluding: name) }
 
     /// A capability, and those that include it directly or transitively. With `byOperators`, only the relations that
     /// operators have declared count.
@@ -189,5 +145,59 @@ extension NodeError {
             .agentNotRegistered,
             advice: "register it with PUT /api/agents/{agent_id}; if it was registered at another node, send the "
                 + "Hypha-Clock of that response")
+    }
+}
+
+extension Engine {
+    /// Whether an agent has a skill, or one that includes it, as a capability or as a resource.
+    func hasSkill(_ skill: Name, _ agent: Name) -> Bool {
+        guard skill != AgentDirectory.gatewaySkill else { return documents.isGateway(agent) }
+        let name = DocumentKind.agent.name(agent)
+        meter.charge(steps: 8)
+        let fields = [SkillField.capability, SkillField.resource]
+        if fields.contains(where: { documents.value(of: "\($0)\(skill)", in: name) != nil }) { return true }
+        return documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
+    }
+
+    fileprivate func ownSkills(of agent: Name) -> [Name] {
+        var found: [Name] = []
+        for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
+            let fields = documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
+            found += fields.map { Name($0.name.dropping(bytes: prefix.utf8.count)) }
+        }
+        return found
+    }
+
+    /// The capabilities that an agent's own skills include, directly or transitively.
+    fileprivate func includedSkills(of agent: Name) -> Set<Name> {
+        if let known = skills.byAgent[agent] { return known }
+        let graph = capabilityGraph
+        var open = ownSkills(of: agent)
+        var found: Set<Name> = []
+        while let skill = open.popLast() {
+            let included = graph[skill] ?? []
+            meter.charge(steps: 4 + included.count)
+            open += included.filter { found.insert($0).inserted }
+        }
+        skills.byAgent[agent] = found
+        return found
+    }
+
+    /// For each capability, those that it includes directly.
+    var capabilityGraph: [Name: [Name]] {
+        if let known = skills.graph { return known }
+        var graph: [Name: [Name]] = [:]
+        for name in keys(of: .capability) {
+            for other in capabilities(directlyIncluding: name) { graph[other, default: []].append(name) }
+        }
+        skills.graph = graph
+        return graph
+    }
+
+    /// The capabilities that are declared to include this one.
+    func capabilities(directlyIncluding name: Name) -> [Name] {
+        let fields = documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
+        meter.charge(steps: 4 * fields.count)
+        return fields.map { Name($0.name.dropping(bytes: CapabilityField.prefix.utf8.count)) }
     }
 }

@@ -171,7 +171,8 @@ package struct Transaction: ~Copyable {
     /// - Returns: The event's entry; nil while writes are staged.
     @discardableResult package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: Name? = nil, as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
+        id: UUID? = nil, subject: Name? = nil, readers: WorkReaders? = nil,
+        as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
     ) throws(NodeError) -> EntryName? {
         var json: [UInt8] = []
         json.reserveCapacity(960)
@@ -181,7 +182,7 @@ package struct Transaction: ~Copyable {
         }
         return try engine.publish(
             topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,
-            subject: subject?.text, as: purpose, data: json, &reaction)
+            subject: subject?.text, readers: readers, as: purpose, data: json, &reaction)
     }
 
     /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.

@@ -44,6 +44,7 @@ struct AgentPermissions: Hashable, Sendable {
         if let other = grants.first(where: { !exact.contains($0) && !allowed.contains(where: $0.hasPrefix) }) {
             throw Problem("the process has requested `\(other)`; declare that with `# hypha: can=` in its file")
         }
-        return Self(grants: Set(grants))
+        // Calling a workflow needs no access to the executions of its other callers.
+        return Self(grants: Set(grants.map { $0.hasPrefix("read task ") ? "use" + $0.dropFirst(4) : $0 }))
     }
 }

@@ -11,7 +11,7 @@ DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "a
 # The parts of `write task`.
 TASK_VERBS = ("define", "start", "work")
 READER = ["read cluster status", "read cluster registry", "read cluster votes", *(f"read {kind} >" for kind in DATA_KINDS)]
-AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster votes", "use model >",
+AGENT = [*(grant for grant in READER if grant != "read task >"), "use task >", "act agent {me}", "write cluster registry", "write cluster votes", "use model >",
          *(f"write {kind} >" for kind in DATA_KINDS)]
 ROLES = {"reader": READER, "agent": AGENT}
 
@@ -25,6 +25,8 @@ OPEN_TOPICS = re.compile(r"hypha\.((replies|dead_letters)\..+|tasks\.[^.]+\.inpu
 REFUSED_NAMESPACES = ("budgets", "prices")
 # The lists of settings for model calls, with the part of the cluster whose grant allows changing each.
 SETTINGS = {"/api/budgets": "budgets", "/api/model-limits": "budgets", "/api/prices": "prices"}
+# Stands for the agents of a task that any agent may claim.
+CLAIMABLE = ("*",)
 # The default tenant and user of Soorma requests.
 DEFAULT_TENANT, DEFAULT_USER = "00000000-0000-0000-0000-000000000000", "00000000-0000-0000-0000-000000000001"
 
@@ -47,9 +49,11 @@ class Place:
     - `costs`: budgets, prices and limits on model calls. `name` is the part of the cluster that governs them.
     - `model`: the prompts and responses of the model `name`.
     - `definition`: the operator's workflow `name`, or its schedule.
+    - `workflow`: the text of the definition of the workflow `name`.
+    - `conversation`: a stored conversation of the caller `name`, or with an empty name that of any caller.
     - `operator`: data that no restricted caller may read or change.
 
-    For a chat, `agents` are its members.
+    For a chat, `agents` are its members. For a task, they are its owners and workers, or `CLAIMABLE`.
     """
 
     kind: str
@@ -61,6 +65,8 @@ class Place:
 
 
 def namespace_place(namespace: str) -> Place:
+    if namespace.startswith("conversations."):
+        return Place("conversation")
     return Place("operator") if namespace in REFUSED_NAMESPACES else Place("context", namespace)
 
 
@@ -120,11 +126,22 @@ class Grants:
             case "costs" if self.allows("read", "cluster", "audit") and self.allows("read", "topic", "hypha.audit"):
                 # The audit log has every change of these settings.
                 return True
+            case "task" | "workflow" if self.takes_part(place):
+                return True
+            case "workflow":
+                return self._allows_at("read", Place("task", place.name))
+            case "conversation":
+                return self.may_act(place.name)
             case "chat":
                 return self.allows("read", "chat", place.name) and self.may_act(*place.agents)
             case "agent":
                 return self.allows("read", "agent", place.name) or self.may_act(place.name)
         return self._allows_at("read", place)
+
+    def takes_part(self, place: Place) -> bool:
+        """Whether `use task` lets the subject read a workflow's definition, or work."""
+        is_own = place.kind == "workflow" or place.agents == CLAIMABLE or self.may_act(*place.agents)
+        return is_own and self.allows("use", "task", place.name) and not self.denies("read", "task", place.name)
 
     def may_write(self, place: Place) -> bool:
         match place.kind:
@@ -132,6 +149,9 @@ class Grants:
                 return self.allows("write", "agent", place.name)
             case "agent":
                 return self.may_act(place.name)
+            case "conversation":
+                grants = self.built_in + self.allowed
+                return any(verb in ("write", "start", "work") and kind == "task" for verb, kind, _ in grants)
             case "topic" if is_reserved(place.name):
                 return False
             case "topic" if place.name.startswith("hypha.tasks.") and ["manage", "task", ">"] not in self.allowed:
@@ -141,7 +161,12 @@ class Grants:
         return self._allows_at("write", place)
 
     def may_remove(self, place: Place) -> bool:
-        """Like `may_write`, except that only the receiver takes messages out of a mailbox."""
+        """Like `may_write`, except that only the receiver takes messages out of a mailbox, and only its owner deletes
+        a conversation or a queue group. The operator has created all groups."""
+        if place.kind == "group":
+            return self.may_write(place) and self.allows("manage", "group", place.name)
+        if place.kind == "conversation":
+            return self.may_act(place.name)
         return self.may_act(place.name) if place.kind == "mailbox" else self.may_write(place)
 
     def may_stop(self, execution: dict) -> bool:
@@ -161,7 +186,7 @@ class Grants:
             case "model":
                 return self.allows("use", "model", place.name)
             case "costs" if verb == "read":
-                return ["read", "task", ">"] in self.built_in + self.allowed and not any(
+                return any([one, "task", ">"] in self.built_in + self.allowed for one in ("read", "use")) and not any(
                     grant[:2] == ["read", "task"] for grant in self.denied)
             case "costs":
                 return self.allows(verb, "cluster", place.name)

@@ -55,8 +55,9 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
                 has_all = True
                 grants.append(f"{verb} {kind} >")
             grants += some(f"not {verb}", kind, 0.25) if has_all else some(verb, kind, 0.4)
-    for verb in TASK_VERBS:
+    for verb in (*TASK_VERBS, "use"):
         grants += some(verb, "task", 0.15)
+    grants += some("manage", "group", 0.15)
     return Grants(names.me, ["reader"] if style == "reader" else [], dict.fromkeys(grants))
 
 
@@ -83,7 +84,8 @@ class Inputs:
         self.optional = 0.3
         generators = {
             self.actor: "agent agentid agentname source sender from createdby owneragentid",
-            self.agent: "receiver to participants members voters assignedto moderator agents for subject",
+            self.agent: "receiver to participants members voters assignedto moderator agents for subject owner",
+            self.task: "fortask",
             self.name: "name id correlationid correlationids traceid runid key planid parentplanid taskid subtasks "
                        "sessionid chat chatid trace executionid externalid schemaname eventname workflow workflowname group scope",
             self.topic: "topic topics responsetopic deadlettertopic",

@@ -10,7 +10,7 @@ from support.rawsocket import PONG, frame_bytes
 from support.stub_gateway import StubGateway
 
 from .connections import HTTP, NATS, Endpoint, Message, WebSocket, bearer, http_request
-from .grants import DEFAULT_TENANT, DEFAULT_USER, SETTINGS, Place, namespace_place
+from .grants import CLAIMABLE, DEFAULT_TENANT, DEFAULT_USER, SETTINGS, Place, namespace_place
 from .markers import SOORMA_TOPICS, Markers, Names, Secret
 
 # Every secret contains this word, so that searches find it.
@@ -159,6 +159,7 @@ class Operator:
             add(f"/api/tasks/{name}", Place("task", name))
             add(f"/api/tasks/{name}/events", Place("task", name))
             add(f"/api/groups/{name}", Place("group", name))
+            add(f"/api/conversations/{name}", Place("conversation", names.ada), "key", query={"owner": names.ada})
             add(f"/api/executions/{name}", lambda execution: Place("task", execution["workflow"]))
             add(f"/api/votes/{name}", vote_place)
             add(f"/v1/schemas/{name}", Place("cluster", "registry"))
@@ -238,6 +239,8 @@ class Planter:
         self.models()
         for name, other in self.rotated():
             self.context(name, other)
+            turn = {"key": other, "value": self.text("conversation", "conversation", self.names.ada)}
+            self.call("PATCH", f"/api/conversations/{name}", {"owner": self.names.ada, "set": [turn]})
             if self.operator.has_other_tenant:
                 foreign = {"value": self.text("data of another tenant", "operator", "")}
                 self.call("PUT", f"/api/context/{name}/{other}", foreign, headers=OTHER_TENANT)
@@ -282,7 +285,7 @@ class Planter:
         whisper = {"from": ada, "to": bob, "is_private": True,
                    "content": self.text("chat message", "chat", private, self.members)}
         self.operator.request("POST", f"/api/chats/{private}/messages", whisper)
-        output = {"agent_id": ada, "token": FIRST_TOKEN, "text": self.text("task output", "task", claimed)}
+        output = {"agent_id": ada, "token": FIRST_TOKEN, "text": self.text("task output", "task", claimed, self.members)}
         self.operator.request("POST", f"/api/tasks/{claimed}/output", output)
         for workflow, execution in zip(self.names.workflows, reversed(self.names.workflows)):
             line = {"execution_id": execution, "message": self.text("log line", "task", workflow)}
@@ -347,17 +350,18 @@ class Planter:
         """Each workflow has an execution whose id is the name of the other workflow."""
         ada, bob = self.members
         for name in self.names.shared:
-            task = {"id": name, "created_by": bob, "description": self.text("task", "task", name)}
+            agents = self.members if name == self.names.shared[1] else CLAIMABLE
+            task = {"id": name, "created_by": bob, "description": self.text("task", "task", name, agents)}
             self.call("POST", "/api/tasks", task)
         self.call("POST", f"/api/tasks/{self.names.shared[1]}/claim", {"agent_id": ada, "lease_ms": 600_000})
         for workflow, execution in zip(self.names.workflows, reversed(self.names.workflows)):
-            def text(origin: str) -> str:
-                return self.text(origin, "task", workflow)
+            def text(origin: str, kind: str = "task", agents=()) -> str:
+                return self.text(origin, kind, workflow, agents)
 
             self.call("PUT", f"/api/workflows/{workflow}", {"steps": [
-                {"id": "work", "capability": "build", "input": [text("workflow"), "{{input}}"]},
-                {"id": "ask", "approve": {"question": text("approval"), "by": [ada]}}]})
-            self.call("POST", f"/api/workflows/{workflow}/execute", {"id": execution, "input": text("execution")},
+                {"id": "work", "capability": "build", "input": [text("workflow", "workflow"), "{{input}}"]},
+                {"id": "ask", "approve": {"question": text("approval", "workflow"), "by": [ada]}}]})
+            self.call("POST", f"/api/workflows/{workflow}/execute", {"id": execution, "input": text("execution", agents=CLAIMABLE)},
                       query={"wait_ms": 0})
             self.call("PUT", f"/api/schedules/{execution}",
                       {"workflow": workflow, "cron": "0 0 1 1 *", "input": text("schedule")})

@@ -572,8 +572,8 @@ def conversation_entries(t):
         log, ids = ConversationLog("c", client), [f"{number:09}.x" for number in range(1, 5_000)]
         values = {f"log/{id}": {"id": id, "parents": ids[max(0, at - 1):at], "values": [at]} for at, id in enumerate(ids)}
         values[f"tips/{ids[-1]}"] = True
-        writes = [{"context": {"namespace": log.namespace, "key": log.prefix + key, "value": it}} for key, it in values.items()]
-        t.fill(5, lambda number: POST("/api/batch", {"writes": writes[number::5]}))
+        writes = [{"key": key, "value": it} for key, it in values.items()]
+        t.fill(50, lambda number: PATCH("/api/conversations/c", {"set": writes[number::50]}))
         block(log.append(4_999))
         assert block(log.read()) == list(range(5_000))
         with pytest.raises(NonRetryableError, match="has 5,000 entries"):

@@ -64,7 +64,8 @@ struct GrantTests {
         #expect(allows(agent, .read, .context, "agent.ada") && !allows(agent, .read, .context, "agent.bob"))
         #expect(allows(agent, .write, .context, "agent"))
         #expect(!agent.allows(.read, .context, all: .everything))
-        let wide = try grants("read context >", "read context agent.>")
+        #expect(!allows(agent, .read, .context, "conversations.7"))
+        let wide = try grants("read context >", "read context agent.>", "read context conversations.>")
         #expect(wide.allows(.read, .context, all: .everything))
 
         let denied = try grants("read context agent.{me}", "not read context >")
@@ -79,6 +80,25 @@ struct GrantTests {
         }
         let (ada, bob) = (try reading("ada"), try reading("bob"))
         #expect(ada != bob && ada?.withoutAgentNamespaces == bob?.withoutAgentNamespaces)
+    }
+
+    @Test("`use task` shows only the work in which a caller takes part, and `read task` all")
+    func ownWork() throws {
+        func caller(_ texts: String...) throws -> Caller {
+            let grants = Grants(try texts.map { try Grant($0, me: "ada") })
+            return Caller("ada", identity: nil, rights: Rights(subject: "ada", isAuthenticated: true, grants: grants))
+        }
+        let (user, reader) = (try caller("use task >", "not read task pay"), try caller("read task >"))
+        #expect(user.mayRead(work: "ship", ofAgents: ["ada"]) && !user.mayRead(work: "ship", ofAgents: ["bob"]))
+        #expect(!user.mayRead(work: "pay", ofAgents: ["ada"]))
+        #expect(reader.mayRead(work: "ship", ofAgents: ["bob"]) && reader.may(.use, .task, "ship"))
+    }
+
+    @Test("Until an upgrade is finished, grants keep the reach that they have at the earlier release")
+    func beforeOwnedWork() throws {
+        let old = try grants("use task >", "read context >", "not read task pay").beforeOwnedWork
+        #expect(allows(old, .read, .task, "ship") && !allows(old, .read, .task, "pay"))
+        #expect(allows(old, .read, .context, "conversations.7") && !allows(old, .write, .context, "conversations.7"))
     }
 
     @Test("A star in a name does not act as a wildcard")

@@ -12,7 +12,7 @@ import Testing
 struct LineageTests {
     /// Targets with implied grants or reserved names, and the segments that matter for them.
     private static let families: [(kind: Grant.Kind, verbs: [Grant.Verb], words: [String])] = [
-        (.task, [.read, .write, .define, .start, .work], ["a", "b"]),
+        (.task, [.read, .use, .write, .define, .start, .work], ["a", "b"]),
         (.context, [.read, .write], ["agent", "a"]),
         (.scope, [.write, .relay], ["paths", "a"]),
         (.cluster, [.read, .write, .manage], ["access", "tokens", "secrets"]),

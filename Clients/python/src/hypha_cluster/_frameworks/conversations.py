@@ -1,4 +1,4 @@
-"""The history of a conversation, as an append-only log in shared context.
+"""The history of a conversation, as an append-only log in the keys of `/api/conversations/ID`.
 
 Each entry is an immutable key under `log/` that names its parents, and the entries without a successor have keys under
 `tips/`. A *position* is a list of tips, and fixes the history that a replay reads. After a partition there are two tips, so
@@ -11,11 +11,11 @@ import collections
 import contextlib
 import functools
 import os
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from .._client import AsyncClient
-from .._context_client import conversation_place
+from .._context_client import conversation_path
 from .._durable.scope import current_scope, is_replaying
 from .._loading import Loader
 from .._loop import on_io_loop
@@ -66,6 +66,11 @@ def cluster_client(given: Client | AsyncClient | None = None) -> AsyncClient:
     return given._async if isinstance(given, Client) else given
 
 
+def owner_choice(client: AsyncClient) -> dict[str, Any]:
+    """The field with which a request means the conversations of the current task's starter; empty outside a task."""
+    return client._for_task() if (task := current_task()) is None else {"for_task": task.id}
+
+
 def _ancestry(position: Position, known: dict[str, _Entry]) -> tuple[dict[str, _Entry], set[str]]:
     """The known entries from the oldest, with one side of a partition after the other, and the names of unknown ones."""
     line, seen = dict[str, _Entry](), set[str]()
@@ -82,15 +87,14 @@ def _ancestry(position: Position, known: dict[str, _Entry]) -> tuple[dict[str, _
 
 
 class ConversationLog:
-    """Create it in the context of its user. Its methods run on any event loop."""
+    """Create it in the context of its user, or pass that context's `owner_choice`. Its methods run on any event loop."""
 
     #: The run that has begun a turn through this object.
     run_id: str | None = None
 
-    def __init__(self, id: str, client: Client | AsyncClient | None = None) -> None:
+    def __init__(self, id: str, client: Client | AsyncClient | None = None, choice: dict[str, Any] | None = None) -> None:
         self.id, self._client, self._task = id, cluster_client(client), current_task()
-        self.namespace, self.prefix = conversation_place(id)
-        self._path = f"/api/context/{segment(self.namespace)}"
+        self._path, self._choice = conversation_path(id), choice or owner_choice(self._client)
         # A test that replays a stored journal has no cluster.
         self._is_offline = (scope := current_scope.get(None)) is not None and not scope.engine.settings.runs_steps
 
@@ -112,25 +116,34 @@ class ConversationLog:
         await self._access(self._replace(pack(values), id or random_id(), position))
 
     async def delete(self) -> None:
-        await self._access(self._client.delete_conversation(self.id))
+        await self._access(self._client.request("DELETE", self._path, params=self._choice, idempotent=False))
 
     async def _access(self, requests: Coroutine[Any, Any, T]) -> T:
         try:
             return await on_io_loop(requests)
         except Forbidden as error:
-            raise NonRetryableError(
-                f"the conversation {self.id} needs the grants `read context conversations.>` and `write context "
-                f"conversations.>`; under `hypha run`, add them to the setting `can`, and retry ({error.message})"
-            ) from error
+            raise NonRetryableError(f"the conversation {self.id} is refused: {error.message}") from error
         except LimitReached as error:
             raise NonRetryableError(
-                f"there is no space for the conversation {self.id} in the namespace {self.namespace}, which it shares "
-                f"with others; remove old ones with client.delete_conversation, and retry ({error.message})"
+                f"there is no space for the conversation {self.id} in the namespace that it shares with others; "
+                f"remove old ones with client.delete_conversation, and retry ({error.message})"
             ) from error
 
     async def _names(self, folder: str) -> list[str]:
-        items = self._client._transport.stored_items(self._path, prefix=f"{self.prefix}{folder}/")
+        items = self._client._transport.stored_items(self._path, prefix=f"{folder}/", **self._choice)
         return [it["key"].rpartition("/")[2] async for it in items]
+
+    async def _get(self, key: str) -> ContextEntry | None:
+        try:
+            response = await self._client._transport.send("GET", f"{self._path}/{segment(key)}", params=self._choice)
+        except NotFound:
+            return None
+        return await self._client._context_entry(response)
+
+    async def _update(self, values: Mapping[str, Any], deleted: Sequence[str] = ()) -> None:
+        """Sets and deletes keys atomically. It is safe to repeat."""
+        changes = {"set": [{"key": key, "value": it} for key, it in values.items()], "delete": list(deleted)}
+        await self._client._transport.send("PATCH", self._path, changes | self._choice)
 
     async def _fetch(self, position: Position | None) -> dict[str, _Entry]:
         """A name sorts after those of its parents, so this reads backwards until the cache has the rest."""
@@ -141,7 +154,7 @@ class ConversationLog:
         if not missing:
             return line
         transport = self._client._transport
-        query = {"prefix": f"{self.prefix}log/", "order": "desc", "limit": 4 if known else 100}
+        query = {"prefix": "log/", "order": "desc", "limit": 4 if known else 100} | self._choice
         async for item in transport.stored_items(self._path, **query):
             if (name := item["key"].rpartition("/")[2]) in missing:
                 stored = unpack(await Loader(transport, required=True).value(item["value"]))
@@ -173,30 +186,24 @@ class ConversationLog:
                 f"the conversation {self.id} has {_MAX_ENTRIES:,} entries; delete it, or continue under another id"
             )
         turn = None if self._task is None else await self._require_free()
-
-        def write(key: str, **fields: Any) -> dict[str, Any]:
-            return {"context": {"namespace": self.namespace, "key": self.prefix + key} | fields}
-
         depth = max((int(it.partition(".")[0]) for it in tips), default=0) + 1
         name, entry = f"{depth:09}.{random_id()}", {"id": id, "parents": [] if replaces else tips, "values": values}
-        writes = [write(f"log/{name}", value=entry), write(f"tips/{name}", value=True)]
-        for tip in tips:
-            # Setting it first lets the deletion succeed in a repeated or concurrent batch.
-            writes += [write(f"tips/{tip}", value=True), write(f"tips/{tip}") | {"method": "DELETE"}]
+        deleted = [f"tips/{it}" for it in tips]
         if ends_turn and turn is not None and self._is_own(turn):
-            writes += [write("turn", value=turn.value), write("turn") | {"method": "DELETE"}]
-        await self._client._transport.send("POST", "/api/batch", {"writes": writes})
+            deleted.append("turn")
+        await self._update({f"log/{name}": entry, f"tips/{name}": True}, deleted)
         return tips
 
     async def _write(self, key: str, value: Any, etag: str | None) -> None:
         """A repeated request may fail its condition. The caller then reads again, and finds its own value."""
         condition = {"If-None-Match": "*"} if etag is None else {"If-Match": etag}
-        await self._client._transport.send("PUT", f"{self._path}/{segment(key)}", {"value": value}, headers=condition)
+        body = {"value": value} | self._choice
+        await self._client._transport.send("PUT", f"{self._path}/{segment(key)}", body, headers=condition)
 
     async def _replace(self, values: list[Any], id: str, position: Position | None) -> None:
         await self._append(values, id, await self._names("tips") if position is None else position)
         for name in set(await self._names("log")) - (await self._fetch(None)).keys():
-            await self._client.delete_context(f"{self.prefix}log/{name}", namespace=self.namespace)
+            await self._update({}, [f"log/{name}"])
 
     # Turns
 
@@ -215,13 +222,13 @@ class ConversationLog:
         return {"task": self._task.id} | {name: self._task._attempt.assignment.get(name) for name in fields}
 
     async def _turn(self) -> ContextEntry | None:
-        return await self._client.get_context(f"{self.prefix}turn", namespace=self.namespace)
+        return await self._get("turn")
 
     async def _begin_turn(self) -> Position:
         turn = None
         for _ in range(_MAX_CONFLICTS):
             with contextlib.suppress(PreconditionFailed):
-                await self._write(f"{self.prefix}turn", self._holder() | {"run": self.run_id}, turn.etag if turn else None)
+                await self._write("turn", self._holder() | {"run": self.run_id}, turn.etag if turn else None)
                 return await self._names("tips")
             turn = await self._require_free()
         raise ConversationBusy(f"other tasks keep beginning turns in the conversation {self.id}")
@@ -229,7 +236,7 @@ class ConversationLog:
     async def _end_turn(self) -> None:
         turn = await self._turn()
         if turn is not None and self._is_own(turn):
-            await self._client.delete_context(turn.key, namespace=self.namespace)
+            await self._update({}, ["turn"])
 
     def _is_own(self, turn: ContextEntry) -> bool:
         return bool((self._holder() | present(run=self.run_id)).items() <= turn.value.items())
@@ -256,7 +263,8 @@ class ConversationLog:
                 return True
             raise ConversationBusy(
                 f"the task {holder['task']} has begun a turn in the conversation {self.id}. If it has failed, retry it, "
-                f"or let this agent see that with the grant `read task` ({error.message})"
+                "or let this agent see that with the grant `use task`, or `read task` for the turn of another agent "
+                f"({error.message})"
             ) from None
         info = TaskInfo.model_validate(task)
         # A holder that queues for its key has failed and was retried. It may be waiting for this task.

@@ -12,6 +12,7 @@ from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMet
 
 from .._client import AsyncClient
 from .._frameworks import block, cluster_client, on_io_loop
+from .._frameworks.conversations import owner_choice
 from .._loop import iterate
 from .._sync import Client
 from ._codec import Codec
@@ -43,18 +44,22 @@ class Checkpointer(Saver):
     def __init__(self, client: Client | AsyncClient | None = None, *, allow_pickle: bool = False) -> None:
         super().__init__(Codec(allow_pickle))
         self._client = client
+        #: The `owner_choice` of the context that has bound it.
+        self._choice: dict[str, Any] | None = None
 
     def _bound(self) -> Checkpointer:
         """A copy for the I/O loop, which does not know the caller's task."""
-        return Checkpointer(cluster_client(self._client), allow_pickle=self._codec.allows_pickle)
+        bound = Checkpointer(client := cluster_client(self._client), allow_pickle=self._codec.allows_pickle)
+        bound._choice = self._choice or owner_choice(client)
+        return bound
 
     async def _read(self, id: object, *, skips_orphans: bool = False) -> Tables:
-        thread = Thread(str(id), self._client)
+        thread = Thread(str(id), self._client, self._choice)
         thread.skips_orphans = skips_orphans
         return await on_io_loop(thread.load(self._codec, await on_io_loop(thread.snapshot())))
 
     async def _change(self, id: object, change: Callable[[Thread, Snapshot], Coroutine[Any, Any, T]]) -> T:
-        thread = Thread(str(id), self._client)
+        thread = Thread(str(id), self._client, self._choice)
 
         async def locked() -> T:
             async with _locks.setdefault(thread.id, asyncio.Lock()):
@@ -82,10 +87,13 @@ class Checkpointer(Saver):
         await self._change(id, change)
 
     async def _thread_ids(self) -> Sequence[str]:
-        async def collect(client: AsyncClient) -> Sequence[str]:
-            return [it async for it in thread_ids(client)]
+        client = cluster_client(self._client)
+        choice = self._choice or owner_choice(client)
 
-        return await on_io_loop(collect(cluster_client(self._client)))
+        async def collect() -> Sequence[str]:
+            return [it async for it in thread_ids(client, choice)]
+
+        return await on_io_loop(collect())
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         return (await self._read(config["configurable"]["thread_id"])).get_tuple(config)
@@ -120,7 +128,7 @@ class Checkpointer(Saver):
         await self._add(config, lambda it: it.put_writes(config, writes, task_id, task_path))
 
     async def adelete_thread(self, thread_id: str) -> None:
-        await Thread(str(thread_id), self._client).delete()
+        await Thread(str(thread_id), self._client, self._choice).delete()
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Reads all threads."""

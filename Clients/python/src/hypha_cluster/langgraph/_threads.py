@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypedDict
 
 from .._client import AsyncClient
-from .._context_client import conversation_place
 from .._frameworks import ConversationLog, on_io_loop
 from .._frameworks.conversations import Position
 from .._frameworks.media import pack, unpack
@@ -48,14 +47,10 @@ class Snapshot(TypedDict):
     recorded_passes: list[str]
 
 
-async def thread_ids(client: AsyncClient) -> AsyncIterator[str]:
-    """Reads the keys of all conversations."""
-    family = conversation_place("any")[0].rstrip("0123456789")
-    async for it in client._transport.stored_items("/api/context"):
-        if it["namespace"].startswith(family):
-            async for item in client._transport.stored_items(f"/api/context/{segment(it['namespace'])}"):
-                if item["key"].endswith("/langgraph"):
-                    yield item["value"]
+async def thread_ids(client: AsyncClient, choice: dict[str, Any]) -> AsyncIterator[str]:
+    """The threads of one owner. A node reads the keys of all conversations to find them."""
+    async for it in client._transport.stored_items("/api/conversations", key="langgraph", **choice):
+        yield it["id"]
 
 
 def _connect(stored: list[Any]) -> tuple[dict[str, Any], set[str]]:
@@ -127,7 +122,7 @@ class Thread(ConversationLog):
             generations[name] = it["generation"]
             if name in known:
                 backups[name] = known[name]
-            elif found := await self._client.get_context(f"{self.prefix}pruned/{name}", namespace=self.namespace):
+            elif found := await self._get(f"pruned/{name}"):
                 backups[name] = unpack(found.value)
             queue += backups.get(name, ())
         if self.id in _cache:
@@ -180,7 +175,7 @@ class Thread(ConversationLog):
 
     async def _entry(self, rows: Rows, after: str | None, pass_id: str | None = None) -> dict[str, Any]:
         if after is None:
-            await self._access(self._client.set_context(f"{self.prefix}langgraph", self.id, namespace=self.namespace))
+            await self._access(self._update({"langgraph": self.id}))
         return {"id": secrets.token_hex(8), "after": after, "pass": pass_id, "rows": rows}
 
     async def save(self, tables: Tables, idempotency_key: str | None = None) -> None:
@@ -209,7 +204,7 @@ class Thread(ConversationLog):
         }
         kept = set(map(_content_key, rows)) - {None}
         backup = [it | {"rows": [row for row in it["rows"] if _content_key(row) not in kept]} for it in old]
-        await self._access(self._client.set_context(f"{self.prefix}pruned/{name}", pack(backup), namespace=self.namespace))
+        await self._access(self._update({f"pruned/{name}": pack(backup)}))
         await self.replace([entry], position=snapshot["position"])
 
     async def delete_old_backups(self) -> None:
@@ -218,7 +213,7 @@ class Thread(ConversationLog):
             return
         for name in await self._access(self._names("pruned")):
             if int(name.partition(".")[0]) < time.time() - BACKUP_DAYS * 86_400:
-                await self._access(self._client.delete_context(f"{self.prefix}pruned/{name}", namespace=self.namespace))
+                await self._access(self._update({}, [f"pruned/{name}"]))
 
     async def rewrite(self, rows: Rows) -> None:
         await self.replace([await self._entry(rows, None)])

@@ -19,8 +19,8 @@ extension Engine {
     /// is described at `Report.Subject.field`.
     @discardableResult mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: String? = nil, as purpose: EventPurpose = .notification,
-        data: [UInt8], _ reaction: inout Reaction
+        id: UUID? = nil, subject: String? = nil, readers: WorkReaders? = nil,
+        as purpose: EventPurpose = .notification, data: [UInt8], _ reaction: inout Reaction
     ) throws(NodeError) -> EntryName? {
         let id = id ?? newID()
         var data = data
@@ -43,6 +43,10 @@ extension Engine {
         add("correlation_id", correlation)
         add("response_topic", replies)
         add("subject", subject)
+        if let readers, !readers.isEmpty {
+            event.append(key: WorkReaders.field)
+            readers.appendJSON(to: &event)
+        }
         event.append(key: "data")
         event += data
         event.append(UInt8(ascii: "}"))

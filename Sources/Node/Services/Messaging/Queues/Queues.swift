@@ -115,6 +115,7 @@ package struct Queues: Service, ~Copyable {
         try checkOwner(of: name, tx)
         guard tx.documents.exists(Self.document(name)) else { throw Self.unknown(name) }
         try checkMayChange(name, tx)
+        try checkIsCreator(of: name, tx)
         return try tx.put(Self.document(name), [.remove])
     }
 
@@ -133,6 +134,14 @@ package struct Queues: Service, ~Copyable {
         // An agent part that starts with `~` is a hash of the agent's name, so the owner is unknown. In that case,
         // require the grant to act as any agent.
         try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: Name(agent))])
+    }
+
+    /// Throws unless the caller may delete a group or change its settings. `checkOwner` covers a temporary group.
+    func checkIsCreator(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
+        let creator = Self.owner(of: name, tx)
+        guard !isTemporary(name), creator != tx.caller.owner, !tx.may(.manage, .group, Name(name)) else { return }
+        throw .forbidden("group \(name) belongs to \(creator.name.shown)").because(
+            .grantMissing, advice: "to change or delete it, ask an operator for the grant `manage group \(name)`")
     }
 
     func group(_ name: String) throws(NodeError) -> QueueGroup {

@@ -5,8 +5,10 @@ import ServiceKit
 
 extension Spending {
     package static let tag = Tag("Costs and budgets", label: "spending", readsAgent: false)
-    /// The grant for reading costs and the settings that limit them.
-    package static let reading: [Need] = [.all(.read, .task, ">")]
+    /// The grant for reading prices, and the settings that limit costs.
+    package static let reading: [Need] = [.all(.use, .task, ">")]
+    /// The grant for reading what others have spent.
+    private static let allCosts = Need.all(.read, .task, ">")
 
     /// The name of a setting's subject. A pattern is refused, because it would be taken for a name and match nothing.
     package static let exactName = JSONType<Name>.name.converting(
@@ -23,13 +25,15 @@ extension Spending {
                 .get, "/api/costs/summary", "Sum up the costs of all models",
                 about:
                     "Includes executions that were deleted. Tokens of models without a price are in `unpriced_tokens`.",
-                tag: tag, needs: reading, statuses: [200: "The costs in dollars."]
+                tag: tag, needs: [allCosts], statuses: [200: "The costs in dollars."]
             ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
             Route(.get, "/api/budgets", "List budgets and their remainders", tag: tag, needs: reading) {
                 (spending, page: Page<Name>, tx) in
                 let holds = try Hold.totals(tx)
-                return try page.response(sorting: SettingKind.budgets.keys(tx), tx.meter) { key in
-                    try spending.view(of: SettingDocument(.budgets, key: key), holds, tx)
+                return try page.response(sorting: SettingKind.budgets.keys(tx), tx.meter) { key -> BudgetView? in
+                    let document = SettingDocument(.budgets, key: key)
+                    guard (try? checkMayRead(BudgetScope(key: document.subject), tx)) != nil else { return nil }
+                    return try spending.view(of: document, holds, tx)
                 }
             },
             Route(
@@ -75,6 +79,7 @@ extension Spending {
             }.example(#"{"usd": 5, "per": "day"}"#),
             Route(.get, path, "Get \(subject)", tag: tag, needs: reading, statuses: [404: missing]) {
                 (spending, path: Path, tx) -> Response<BudgetView> in
+                try checkMayRead(scope(path), tx)
                 guard let document = SettingKind.budgets.documents(for: scope(path).key, tx).first,
                     let view = try spending.view(of: document, Hold.totals(tx), tx)
                 else { throw unknown(scope(path)) }
@@ -86,6 +91,12 @@ extension Spending {
                 tag: tag, needs: writing, traits: .end, statuses: [404: missing], audit: .always("budget.deleted")
             ) { (_, path: Path, tx) in try delete(scope(path), &tx) },
         ]
+    }
+
+    /// A budget shows the spending of its owner.
+    private static func checkMayRead(_ scope: BudgetScope?, _ tx: borrowing Transaction) throws(NodeError) {
+        if let scope, scope.kind == .cluster || scope.kind == .agent && tx.caller.stands(for: scope.name) { return }
+        try tx.check([allCosts])
     }
 
     private static func unknown(_ scope: BudgetScope) -> NodeError {

@@ -280,7 +280,7 @@ extension Access {
             new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs,
             isRenewable: body.isRenewable, &tx)
         let id = Name(new?.id ?? "")
-        let stated = try Self.rights(body.subject, roles: roles, more: body.grants, tx.documents).grants
+        let stated = try Self.rights(body.subject, roles: roles, more: body.grants, tx).grants
         let withheld = tx.caller.grants.map { stated?.exceeding($0).map(\.description) ?? ["everything"] } ?? []
         return .created(
             IssuedToken(id: id, subject: body.subject, text: text, modelKey: new?.modelKey?.text, withheld: withheld),

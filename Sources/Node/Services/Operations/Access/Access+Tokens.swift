@@ -35,7 +35,7 @@ extension Access {
         }
         // Refuse a token that could never be used.
         if let parent = try lineage.rights(tx) {
-            _ = try Self.rights(subject, roles: roles, more: grants, tx.documents).narrowed(by: parent, tx.settings)
+            _ = try Self.rights(subject, roles: roles, more: grants, tx).narrowed(by: parent, tx.settings)
         }
         let now = tx.nowMs
         try tokens.checkCapacity(for: tx.caller.owner, tx)

@@ -118,8 +118,8 @@ package struct Access: Service, ~Copyable {
         if let found = known[identity], found.untilMs > now { return found }
         let found: Rights
         switch identity {
-        case .loopback: return try rights(of: credential.agent, role: tx.settings.anonymous, tx.documents)
-        case .network: return try rights(of: credential.agent, role: tx.settings.networkAnonymous, tx.documents)
+        case .loopback: return try rights(of: credential.agent, role: tx.settings.anonymous, tx)
+        case .network: return try rights(of: credential.agent, role: tx.settings.networkAnonymous, tx)
         case .tenant(let name, _, let issuedMs):
             // The credential is for a tenant that is not running on this node. If the tenant exists, or this node
             // cannot know yet, respond with 503: the server starts tenants only after the node has loaded its main
@@ -153,8 +153,7 @@ package struct Access: Service, ~Copyable {
                 throw refusal("was verified with a key that is no longer trusted; connect again with a current one")
             }
             found = try Self.rights(
-                Name(statement.subject), roles: statement.roles.map { Name($0) }, untilMs: statement.untilMs,
-                tx.documents)
+                Name(statement.subject), roles: statement.roles.map { Name($0) }, untilMs: statement.untilMs, tx)
             guard !Owner.isReserved(Name(found.subject)) || found.isOperator else {
                 throw refusal("has the reserved subject \(found.subject); ask its issuer for another one")
             }
@@ -165,18 +164,18 @@ package struct Access: Service, ~Copyable {
 
     /// The rights of a client without a credential.
     private mutating func rights(
-        of agent: Name?, role: AnonymousRole, _ documents: DocumentMap
+        of agent: Name?, role: AnonymousRole, _ tx: borrowing Transaction
     ) throws(NodeError) -> Rights {
         guard role != .operator else { return .unrestricted }
         let name = agent ?? "anonymous"
         if let found = anonymous[role]?[name] { return found }
         if role == .agent, let agent {
-            if tokenHolders == nil { tokenHolders = Set(try Token.all(documents).map(\.subject)) }
+            if tokenHolders == nil { tokenHolders = Set(try Token.all(tx.documents).map(\.subject)) }
             guard tokenHolders?.contains(agent) == false else {
                 throw NodeError(.unauthenticated, "\(agent.shown) has a token; send it as Authorization: Bearer")
             }
         }
-        let found = try Self.rights(name, isAuthenticated: false, roles: Self.roles(role), documents)
+        let found = try Self.rights(name, isAuthenticated: false, roles: Self.roles(role), tx)
         anonymous[role, default: Cache(maximumCount: Self.maximumKnown)][name] = found
         return found
     }
@@ -189,14 +188,13 @@ package struct Access: Service, ~Copyable {
     /// The current rights of a subject with these roles and additional grants.
     static func rights(
         _ subject: Name, isAuthenticated: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
-        audience: String? = nil,
-        _ documents: DocumentMap
+        audience: String? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> Rights {
         var grants: [Grant] = []
         var limits: Rights.Limits?
         for name in roles {
             // A removed role grants nothing.
-            guard let role = try Role(name, documents) else { continue }
+            guard let role = try Role(name, tx.documents) else { continue }
             guard let texts = role.grants else {
                 return Rights(operator: subject.text, isAuthenticated: isAuthenticated, untilMs: untilMs)
             }
@@ -205,7 +203,8 @@ package struct Access: Service, ~Copyable {
         }
         for text in more { grants.append(try Grant(text, me: subject.text)) }
         return Rights(
-            subject: subject.text, isAuthenticated: isAuthenticated, grants: Grants(grants),
+            subject: subject.text, isAuthenticated: isAuthenticated,
+            grants: tx.cluster.has(.ownedWork) ? Grants(grants) : Grants(grants).beforeOwnedWork,
             limits: limits ?? Rights.Limits(), untilMs: untilMs, audience: audience)
     }
 
@@ -224,6 +223,7 @@ package struct Access: Service, ~Copyable {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         if case .keysChanged = occurrence { forgetRights() }
+        if case .upgraded = occurrence { forgetRights() }
         if case .membersChanged = occurrence, !tenants.isEmpty { announceTenants(&tx) }
         if case .caughtUp = occurrence { announceTenants(&tx) }
     }

@@ -203,9 +203,8 @@ package enum AgentGrants {
     /// (see `Grants`).
     package static let shared: [String] =
         ["read cluster status", "read cluster registry", "write cluster registry", "use model >", CapabilityGrant.all]
-        + readAndWrite([
-            "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >", "blob >",
-        ])
+        + ["use task >", "write task >"]
+        + readAndWrite(["cluster votes", "scope >", "topic >", "context >", "chat >", "group >", "agent >", "blob >"])
     /// Grants for the knowledge graph, for the memory of the user with the agent's name, and for the default memory,
     /// which serves requests that name no tenant and user.
     static let memory = readAndWrite([
@@ -223,13 +222,14 @@ package enum AgentGrants {
 struct Role: JSONView {
     static let prefix = "role/"
     private static let agent: [String] = AgentGrants.own + AgentGrants.shared + AgentGrants.memory
+    private static let reader: [String] = agent.filter { $0.hasPrefix("read ") } + ["read task >"]
     /// The grants of `hypha llm`. It reads and writes tasks because it runs prompt-only agents.
     private static let gateway: [String] =
         ["act agent {me}", "read cluster status", "use model >"]
         + AgentGrants.readAndWrite(["cluster gateway", "task >", "blob >"])
     /// The built-in roles.
     static let standard: [(name: Name, grants: [String])] = [
-        ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),
+        ("operator", []), ("agent", agent), ("reader", reader), ("gateway", gateway),
     ]
 
     static let storedGrants = Stored(.access, "grants", .list(of: .text))

@@ -102,10 +102,13 @@ package struct Authors: Sendable {
         }
     }
 
-    /// Clears the cache if the cluster key was revoked, and returns whether it was.
+    /// Clears the cache if the cluster key was revoked or the cluster was upgraded, and returns whether it was.
     package mutating func note(_ occurrence: Occurrence, _ tx: borrowing Transaction) -> Bool {
-        guard case .keysChanged = occurrence, cutoffID != tx.cluster.tokenCutoff?.id else { return false }
-        cutoffID = tx.cluster.tokenCutoff?.id
+        switch occurrence {
+        case .keysChanged where cutoffID != tx.cluster.tokenCutoff?.id: cutoffID = tx.cluster.tokenCutoff?.id
+        case .upgraded: break
+        default: return false
+        }
         known.removeAll()
         return true
     }
@@ -147,8 +150,7 @@ package struct Authors: Sendable {
     private static func rights(of author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
         if let id = author.token { return try Access.knownToken(id, tx).rights(tx) }
         return try Access.rights(
-            author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
-            tx.documents)
+            author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants, tx)
     }
 
     private static func isRevoked(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Bool {

@@ -94,19 +94,19 @@ struct Lineage: Sendable {
         }
         if let token = ancestors.first { return try token.rights(tx) }
         guard let parent, parent.kind == .signed else { return nil }
-        return try Access.rights(parent.subject ?? "", roles: parent.roles, tx.documents)
+        return try Access.rights(parent.subject ?? "", roles: parent.roles, tx)
     }
 }
 
 extension Token {
     /// The rights of its own roles and grants, which its parent may not all have.
-    func statedRights(_ documents: DocumentMap) throws(NodeError) -> Rights {
-        try Access.rights(subject, roles: roles, more: effectiveGrants, untilMs: untilMs, audience: audience, documents)
+    func statedRights(_ tx: borrowing Transaction) throws(NodeError) -> Rights {
+        try Access.rights(subject, roles: roles, more: effectiveGrants, untilMs: untilMs, audience: audience, tx)
     }
 
     /// The rights that both the token and its parent have now. This does not check whether the token has ended.
     func rights(_ tx: borrowing Transaction) throws(NodeError) -> Rights {
-        let own = try statedRights(tx.documents)
+        let own = try statedRights(tx)
         guard let parent = try lineage.rights(tx) else { return own }
         return try own.narrowed(by: parent, tx.settings)
     }

@@ -18,7 +18,7 @@ extension Agents {
         about: """
             Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that are \
             still kept. `steps` covers up to 1,000 running executions.
-            """, tag: Workflows.tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
+            """, tag: Workflows.tag, needs: [.all(.use, .task, ">"), .all(.read, .agent, ">")]
     ) { (agents: inout Self, page: Page<Name>, tx) -> Response<[AgentActivity]> in
         let registered = agents.ids(for: page, tx)
         return try tx.with(Workflows.self) { try $0.activity(of: registered, page, $1) }

@@ -110,13 +110,13 @@ extension Tasks {
     }
 
     private static func mayDelete(_ task: Name, _ summary: TaskSummary, _ caller: Caller) -> Bool {
-        guard caller.may(.start, .task, task), caller.may(.read, .task, task) else { return false }
+        guard caller.may(.start, .task, task), caller.may(.use, .task, task) else { return false }
         return caller.isOperator || caller.participant == summary.createdBy || caller.may(.manage, .task, task)
     }
 
     private mutating func checkIsDeletable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary {
         guard !task.isStep else { throw .badQuery("id", "names a step; delete its execution instead") }
-        try check([.start, .read], task, tx)
+        try check([.start, .use], task, tx)
         guard let summary = try summary(of: task, tx) else { throw Self.unknown(task) }
         guard Self.mayDelete(task, summary, tx.caller) else {
             throw .forbidden(

@@ -58,7 +58,7 @@ extension Tasks {
         -> Spent<TaskView>
     {
         if var known = try board.posted.state(of: terms.id, tx) {
-            try tx.check(.read, .task, terms.id)
+            try tx.check(.use, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
                     "task \(terms.id.shown) already exists with different content; use a new id for a different task")

@@ -175,7 +175,7 @@ extension Tasks {
                     + "the Hypha-Clock of that response")
         }
         let agent = state.agent(representedBy: sender, token: report.body.token?.rawValue)
-        if !state.record.wasGiven(to: agent) { try check([.read], task, tx) }
+        if !state.record.wasGiven(to: agent) { try check([.use], task, tx) }
         // A gateway works for a prompt agent, whose capabilities are not its own.
         if agent == sender { try tx.agents.checkMayWork(for: state.terms.skills) }
         var token: FencingToken {
@@ -259,7 +259,8 @@ extension Tasks {
     ) throws(NodeError) {
         func buffer(_ tx: borrowing Transaction) throws(NodeError) -> OutputBuffer {
             OutputBuffer(
-                agent: agent, subject: state.subject, document: state.address.document, created: state.created,
+                agent: agent, subject: state.subject, readers: state.readers, document: state.address.document,
+                created: state.created,
                 incarnation: state.incarnation,
                 token: try Self.claim(of: agent, token, in: state).firstToken, due: tx.now)
         }

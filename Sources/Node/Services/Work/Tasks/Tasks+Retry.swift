@@ -21,7 +21,7 @@ extension Tasks {
         .post, "/api/tasks/{id}/retry", "Retry a failed task",
         about:
             "It keeps its id and its recorded operations, and gets a new set of attempts. Only its poster may retry it.",
-        tag: tag, needs: [.start(), .read(.task)],
+        tag: tag, needs: [.start(), .use(.task)],
         statuses: [
             200: "The task.", 404: "Unknown task.",
             409: "The task has not failed, is past its deadline or is a step, or it or a child has run cleanup.",
@@ -29,7 +29,7 @@ extension Tasks {
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
         coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
             try tasks.boundCoordinator(
-                of: request.target.task, needing: [.start, .read], attaching: [Coordinator.requestAge(tx)], tx)
+                of: request.target.task, needing: [.start, .use], attaching: [Coordinator.requestAge(tx)], tx)
         } confirm: { _, _, _, _ in
             .restart
         }

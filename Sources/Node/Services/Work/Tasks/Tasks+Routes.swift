@@ -9,7 +9,7 @@ extension Tasks {
 
     /// The response shows the task, so changing it also needs the right to read it.
     /// The handlers check the grants for the task's id, or for the workflow of a step (`check`).
-    private static let asPoster: [Need] = [.start(), .read(.task)], asWorker: [Need] = [.work(), .read(.task)]
+    private static let asPoster: [Need] = [.start(), .use(.task)], asWorker: [Need] = [.work(), .use(.task)]
     private static let statuses: KeyValuePairs = [
         200: "The updated task.", 403: "The agent lacks the named skills, or may not do this.",
         404: "Unknown task or agent.", 409: "The task is claimed by another agent or has ended, or the token is stale.",
@@ -29,7 +29,7 @@ extension Tasks {
             coordinated: .once { (new: NewTask) in new.terms.reward > 0 && !new.terms.id.isEmpty ? new.terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
-            .get, "/api/tasks", "List the posted tasks, the newest first", tag: tag, needs: [.read(.task)],
+            .get, "/api/tasks", "List the posted tasks, the newest first", tag: tag, needs: [.use(.task)],
             statuses: [200: "Tasks, at most 8 MiB of them."]
         ) { try $0.list($1, $2) },
         Route(
@@ -46,7 +46,7 @@ extension Tasks {
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
             about:
                 "With `wait_ms`, the request waits until the task ends, its agent asks a question, or the time is up.",
-            tag: tag, needs: [.read(.task)], statuses: [200: "The task.", 404: "Unknown task."]
+            tag: tag, needs: [.use(.task)], statuses: [200: "The task.", 404: "Unknown task."]
         ) { try $0.show($1, $2) },
         Route(
             .get, "/api/tasks/{id}/events", "Follow a task",
@@ -54,7 +54,7 @@ extension Tasks {
                 Its changes, and its agent's output and input, the oldest first. Send the `cursor` of the response with the next \
                 request, to any node. With `wait_ms`, the response comes once there is a new event.
                 """,
-            tag: tag, needs: [.read(.task)], statuses: [200: "The events, and the task.", 404: "Unknown task."]
+            tag: tag, needs: [.use(.task)], statuses: [200: "The events, and the task.", 404: "Unknown task."]
         ) { try $0.follow($1, &$2) },
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task",
@@ -62,7 +62,7 @@ extension Tasks {
             tag: tag, needs: asPoster, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
                 try tasks.boundCoordinator(
-                    of: cancel.target.task, needing: [.start, .read],
+                    of: cancel.target.task, needing: [.start, .use],
                     attaching: cancel.isForced ? [("author", Author(tx.caller, tx).json)] : [], tx)
             }
         ) { try $0.cancel($1.target.task, isForced: $1.isForced, &$2) },
@@ -74,7 +74,7 @@ extension Tasks {
             tag: tag, needs: asWorker, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 let agent = try tx.agent(or: claim.action.agent)
-                var coordinator = try tasks.boundCoordinator(of: claim.action.task, needing: [.work, .read], tx)
+                var coordinator = try tasks.boundCoordinator(of: claim.action.task, needing: [.work, .use], tx)
                 var state = try tasks.find(claim.action.task, tx)
                 state?.applyDefaults(of: agent, tx)
                 coordinator.isStrict = state?.terms.strict ?? false
@@ -98,11 +98,11 @@ extension Tasks {
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
             about:
                 "The poster of a completed task rates the worker, and the worker rates the poster. Each can rate once.",
-            tag: tag, needs: [.read(.task)], statuses: statuses, audit: .exempt(.work),
+            tag: tag, needs: [.use(.task)], statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
                 let verb: Grant.Verb = tx.may(.work, .task, rating.action.task) ? .work : .start
-                return try tasks.boundCoordinator(of: rating.action.task, needing: [verb, .read], tx)
+                return try tasks.boundCoordinator(of: rating.action.task, needing: [verb, .use], tx)
             }
         ) { try $0.rate($1, &$2) },
         Route(

@@ -103,12 +103,12 @@ package struct Tasks: Service, ~Copyable {
     // MARK: - Reading
 
     func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TaskView]> {
-        let (reader, all) = (tx.caller, board.index.all)
+        let (isOperator, all) = (tx.caller.isOperator, board.index.all)
         // Reading and rendering a small task takes about 50 µs, several times the steps that its JSON is charged.
         var page = query.page
         page.limit = min(page.limit, 2_500)
         let found = all.newest(page.lookahead, before: page.cursor) { task, entry in
-            query.filter.matches(entry.summary) && (reader.isOperator || reader.may(.read, .task, task))
+            query.filter.matches(entry.summary) && (isOperator || entry.summary.mayBeReadable(task, tx))
                 && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
         }
         let tasks = Array(found.prefix(try tx.prefetchDetails(of: found.map(DocumentKind.task.name))))
@@ -116,7 +116,7 @@ package struct Tasks: Service, ~Copyable {
         return try page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
             task -> TaskView? in
             do throws(NodeError) {
-                guard var state = try TaskCache.read(task, tx) else { return nil }
+                guard var state = try TaskCache.read(task, tx), state.isReadable(tx) else { return nil }
                 state.applyDefaults(tx)
                 return TaskView(state, tx).withTotals(workflows.index, tx)
             } catch {
@@ -172,6 +172,14 @@ package struct Tasks: Service, ~Copyable {
         let document = (execution.map { WorkID.execution($0.id) } ?? .task(task)).document
         guard tx.documents.exists(document) else { throw Self.unknown(task) }
         return document
+    }
+
+    /// A task that the caller may read. Throws like `check`.
+    mutating func readable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
+        try check([.use], task, tx)
+        let state = try state(of: task, tx)
+        try state.checkIsReadable(tx)
+        return state
     }
 
     static func unknown(_ task: Name) -> NodeError {
@@ -390,7 +398,8 @@ package struct Tasks: Service, ~Copyable {
         _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
-            topic: TaskEvent.topic, type, source: source, correlation: state.id, subject: state.subject, data)
+            topic: TaskEvent.topic, type, source: source, correlation: state.id, subject: state.subject,
+            readers: state.readers, data)
         published[type, default: 0] += 1
     }
 

@@ -61,7 +61,7 @@ struct Mandate: Sendable {
                 if agent != nil { try caller.require(.write, .agent, target) }
             case .workflow(let name):
                 try caller.require(.start, .task, name)
-                try caller.require(.read, .task, name)
+                try caller.require(.use, .task, name)
             case .event where target?.wildcardPattern != nil:
                 // Events that an author may not read do not end the wait.
                 try caller.require(.read, .topic, nil)

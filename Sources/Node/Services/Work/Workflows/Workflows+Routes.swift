@@ -24,7 +24,7 @@ extension Workflows {
     ]
 
     private static let definitionRoutes: [Route<Self>] = [
-        Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.use(.task)]) {
             (service: inout Self, page: Page<Name>, tx) in try service.definitions(page, tx) { $0 }
         },
         Route(
@@ -41,7 +41,7 @@ extension Workflows {
             (service: inout Self, request: Define, tx) in try service.define(request.name, request.definition, &tx)
         }.with { $0.body?.isRequired = true }.example(#"{"steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
-            .get, "/api/workflows/{name}", "Read a workflow", tag: tag, needs: [.read(.task, "{name}")],
+            .get, "/api/workflows/{name}", "Read a workflow", tag: tag, needs: [.use(.task, "{name}")],
             statuses: [404: unknown]
         ) {
             (service: inout Self, request: ByName, tx) in .ok(try service.definition(of: request.name, tx))
@@ -77,13 +77,13 @@ extension Workflows {
         ) { (service: inout Self, request: RunAgent, tx) in try service.run(request, &tx) }.idempotent(.byID),
         Route(
             .get, "/api/executions", "List executions, the newest first", about: "Without their steps.", tag: tag,
-            needs: [.read(.task)]
+            needs: [.use(.task)]
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.list(query, tx) },
         Route(
             .get, "/api/executions/{id}", "Read an execution",
             about: "Includes its steps and the reasons why they are waiting.",
             tag: tag,
-            needs: [.read(.task)],
+            needs: [.use(.task)],
             statuses: [200: "The execution.", 202: "The execution is still running after `wait_ms`.", 404: unknown]
         ) { (service: inout Self, read: Read, tx) -> Response<ExecutionView> in
             guard read.waitMs == 0 else { return try service.wait(for: read.id, ms: read.waitMs, tx) }
@@ -92,7 +92,7 @@ extension Workflows {
         Route(
             .get, "/api/approvals", "List the pending approvals and questions",
             about: "By execution or posted task, the newest first.", tag: tag,
-            needs: [.read(.task)]
+            needs: [.use(.task)]
         ) { (service: inout Self, query: ExecutionQuery, tx) in try service.approvals(query, &tx) },
         messageRoute,
         cancelRoute, wish("pause", "Pause an execution", .paused),

@@ -172,7 +172,7 @@ package struct Workflows: Service, ~Copyable {
         _ page: Page<Name>, _ tx: borrowing Transaction, as item: (NamedDefinition) -> Item
     ) throws(NodeError) -> Response<[Item]> {
         try page.response(sorting: tx.keys(of: .workflow), tx.meter) { name in
-            guard tx.may(.read, .task, name), try Self.currentVersion(of: name, tx) != nil else { return nil }
+            guard tx.may(.use, .task, name), try Self.currentVersion(of: name, tx) != nil else { return nil }
             do throws(NodeError) { return item(try definition(of: name, tx)) } catch {
                 tx.report(error, while: "listing workflow \(name.shown)")
                 return nil
@@ -313,7 +313,7 @@ package struct Workflows: Service, ~Copyable {
         let brought = try definition.map { (definition) throws(NodeError) in try Workflow(definition) }
         // A retry does not depend on the stored workflow, which may have been changed or deleted since.
         if let id = request.id, tx.documents.exists(DocumentKind.execution.name(id)) {
-            try tx.check(.read, .task, name)
+            try tx.check(.use, .task, name)
             guard let known = try find(id, for: tx.caller, tx), known.terms.workflow == name,
                 known.terms.input.means(request.input), known.terms.timeoutMs == request.timeoutMs,
                 known.terms.labels == request.labels, known.terms.concurrencyKey == request.concurrencyKey,
@@ -336,7 +336,7 @@ package struct Workflows: Service, ~Copyable {
             timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey,
             conversation: request.conversation, trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
-        try tx.check(.read, .task, name)
+        try tx.check(.use, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
         if let wait = try inheritStarters(of: request.forTask, into: &terms, &tx) { return wait }
         if let wait = try Response<ExecutionView>.waitToCreate(
@@ -405,7 +405,7 @@ package struct Workflows: Service, ~Copyable {
 
     static func publish(
         _ type: String, _ id: Name, _ incarnation: WorkIncarnation?, _ terms: ExecutionTerms, _ workflow: Workflow?,
-        _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
+        _ fields: [(key: String, value: JSONValue)], approvers: [Name] = [], _ tx: inout Transaction
     ) {
         // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
         let caller = terms.call.flatMap { _ in ExecutionIndex.ParentLink(terms)?.execution }
@@ -419,26 +419,26 @@ package struct Workflows: Service, ~Copyable {
             try tx.publish(
                 topic: "\(Self.executionTopic)\(terms.listedWorkflow).\((caller ?? id).topicSegment)", type,
                 source: Name(tx.settings.name),
-                correlation: id, subject: terms.isForPostedTask ? terms.workflow : nil, JSONValue.object(fields))
+                correlation: id, subject: terms.isForPostedTask ? terms.workflow : nil,
+                readers: WorkReaders(terms.owners + approvers), JSONValue.object(fields))
         } catch {
             tx.log(.warning, "execution \(id.shown): cannot publish \(type): \(error.message)")
         }
     }
 
-    /// An execution, if the reader has the grant `read task` for its workflow.
+    /// An execution, if the reader owns it or has the grant `read task` for its workflow.
     ///
     /// - Throws: 403, or an `absent` error. If its details have moved, also a `notReady` error (`MovedDetails.fields`).
     ///   That does not mean that the execution is missing, so use `find` or `findUnlessMoved` instead of `try?`.
     mutating func execution(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> Execution
     {
         let name = DocumentKind.execution.name(id)
-        func checkReader(_ workflow: Name) throws(NodeError) {
-            guard !reader.may(.read, .task, workflow) else { return }
-            throw NodeError(.forbidden, "this needs the grant `read task \(workflow.shown)`")
+        func checkReader(_ terms: ExecutionTerms) throws(NodeError) {
+            guard terms.isReadable(by: reader) else { throw Self.refusal(of: reader, toRead: id, terms) }
         }
         let version = tx.documents.version(of: name)
         if let known = cache.entry(of: id), known.value.version == version {
-            try checkReader(known.value.execution.terms.workflow)
+            try checkReader(known.value.execution.terms)
             return known.value.execution
         }
         if var entry = cache.remove(id), let version,
@@ -452,21 +452,22 @@ package struct Workflows: Service, ~Copyable {
             entry.version = version
             lastUpdate = (id, tx.now)
             cache.insert(entry)
-            try checkReader(entry.execution.terms.workflow)
+            try checkReader(entry.execution.terms)
             return entry.execution
         }
         var position = DocumentMap.ReadPosition()
         var fields = tx.documents.fields(of: name, after: &position) ?? []
         fields.removeAll { MovedDetails.isBookkeeping($0.name) }
         if let moved = try MovedDetails(of: name, tx) {
-            try checkReader(moved.summary(ExecutionSummary.jsonType).profile.workflow)
+            let workflow = try moved.summary(ExecutionSummary.jsonType).profile.workflow
+            guard reader.may(.use, .task, workflow) else { throw Self.refusal(toUse: workflow) }
             fields = try moved.fields(tx)
         }
         let ranked = try ExecutionStart.ranked(in: fields, tx.meter)
         guard let version, let created = tx.documents.created(name), let terms = ranked.first?.value else {
             throw Self.unknown(execution: id)
         }
-        try checkReader(terms.workflow)
+        try checkReader(terms)
         tx.meter.charge(steps: Self.stepsPerRead)
         var starts: [ExecutionStart] = []
         for start in ranked {
@@ -512,8 +513,8 @@ package struct Workflows: Service, ~Copyable {
 
     mutating func answer(_ answer: Answer, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
         let (id, step) = (answer.id, answer.step)
-        let known = try execution(id, for: tx.caller, tx)
-        try tx.check(.work, .task, known.terms.workflow)
+        let known = try execution(id, for: .node, tx)
+        try tx.check([.use(.task, known.terms.workflow), .work(known.terms.workflow)])
         guard let part = known.part(step), case .approval(_, let approvers, _, _) = known.work(part) else {
             throw .notFound("execution \(id.shown) has no approval step \(step.shown)")
         }
@@ -566,7 +567,7 @@ package struct Workflows: Service, ~Copyable {
         }
         return try response(for: page, among: children, tx) { id, entry in
             (entry.parent?.call == nil || query.parent != nil || query.agent != nil) && query.matches(id, entry, tx)
-                && tx.may(.read, .task, entry.workflow)
+                && entry.isReadable(by: tx.caller)
         } element: { service, id in
             do throws(NodeError) {
                 guard let found = try service.find(id, for: tx.caller, tx), query.agent.map(found.involves) ?? true
@@ -584,8 +585,8 @@ package struct Workflows: Service, ~Copyable {
     /// Responds with an execution once it has ended, or after `ms`.
     mutating func wait(for id: Name, ms: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<ExecutionView>
     {
-        let known = try execution(id, for: tx.caller, tx)
-        let view = view(of: known, tx)
+        let (known, steps) = try execution(id, involving: tx.caller, tx)
+        let view = view(of: known, only: steps, tx)
         let head = Reply(status: known.end == nil ? 202 : 200, stamp: tx.call.startedAt == tx.now ? known.created : nil)
         guard known.end == nil, ms > 0 else { return .with(head, view) }
         return .wait(for: Self.end(of: id), ms: ms, isLongPoll: true, else: .with(head, view)) {

@@ -29,6 +29,10 @@ struct AllowedAgents: Equatable, JSONRecord {
         return Grants(parse(granted, isDenial: false) + parse(denied, isDenial: true))
     }
 
+    func candidates(with skills: [Name]) -> WorkReaders.Candidates {
+        .init(skills: skills, granted: granted, denied: denied)
+    }
+
     func check(_ agent: Name, for task: Name) throws(NodeError) {
         guard !grants.allows(.write, .agent, agent.canonical.span.bytes) else { return }
         throw .forbidden(

@@ -94,7 +94,7 @@ extension Tasks {
 
     mutating func bid(_ offer: BidRequest, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         let (task, price) = (offer.action.task, offer.price)
-        try check([.work, .read], task, tx)
+        try check([.work, .use], task, tx)
         let (state, agent) = (try state(of: task, tx), try tx.agent(or: offer.action.agent))
         try tx.agents.check(agent)
         try Self.checkSkills(of: agent, state.terms, tx)

@@ -13,7 +13,8 @@ extension Tasks {
         throws(NodeError)
     {
         let output = OutputBuffer(
-            agent: agent, subject: state.subject, document: state.address.document, created: state.created,
+            agent: agent, subject: state.subject, readers: state.readers, document: state.address.document,
+            created: state.created,
             incarnation: state.incarnation, token: state.highest?.firstToken ?? .lowest, due: tx.now)
         flush(state.id, &tx)
         let asked = AskedQuestion(question, restarts: state.record.line.restarts)
@@ -66,7 +67,7 @@ extension Tasks {
         // The sender may have seen the question, or answered the one before it, at another node.
         if let wait = Response<TaskView>.catchUp(&tx) { return wait }
         let task = input.action.task
-        try check([.start, .read], task, tx)
+        try check([.start, .use], task, tx)
         let state = try state(of: task, tx)
         let (step, digest) = (input.step, input.questionDigest)
         let question = state.pendingQuestions(at: tx.nowMs).first {
@@ -97,7 +98,7 @@ extension Tasks {
         if let question { try store(answer: data, to: question.entry, in: state, &tx) }
         let event = try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
-            as: .content, data)
+            readers: state.readers, as: .content, data)
         Attachments.add(event, with: data, to: state.address.document, created: state.created, &tx)
         return .ok(try view(of: task, tx))
     }

@@ -125,16 +125,16 @@ extension Tasks {
     }
 
     /// An agent that has had a task may read its journal with the grant `work task` alone.
-    private mutating func readable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
-        if (try? check([.work], task, tx)) == nil { try check([.read], task, tx) }
+    private mutating func journaled(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
+        if (try? check([.work], task, tx)) == nil { try check([.use], task, tx) }
         let state = try state(of: task, tx)
-        if !state.record.wasGiven(to: tx.caller.agent) { try tx.check(.read, .task, state.subject) }
+        if !state.record.wasGiven(to: tx.caller.agent) { return try readable(task, tx) }
         return state
     }
 
     private mutating func journal(_ query: JournalQuery, _ tx: inout Transaction) throws -> Response<JournalPage> {
         if let wait = Response<JournalPage>.catchUp(&tx) { return wait }
-        let state = try readable(query.target.task, tx)
+        let state = try journaled(query.target.task, tx)
         let (line, slice) = (state.record.line, tx.meter.slice())
         guard let last = query.after.map(line.index(of:)) ?? -1 else { throw NodeError.journalChanged(state) }
         var page = JournalPage(head: query.after, isPartial: line.isPartial)
@@ -150,7 +150,7 @@ extension Tasks {
 
     private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[JournalSteps.Item]>
     {
-        let steps = JournalSteps(of: try readable(query.target.task, tx), tx.meter)
+        let steps = JournalSteps(of: try journaled(query.target.task, tx), tx.meter)
         return try query.page.response(ranking: Array(0..<steps.count), tx.meter) {
             try steps.item(at: $0, workflows.index, tx)
         }

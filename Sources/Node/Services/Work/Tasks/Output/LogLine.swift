@@ -44,13 +44,14 @@ package struct LogLine: JSONRecord {
         try publish(
             execution: state.offer.map { ($0.execution, $0.listedWorkflow ?? LogLine.unnamed) },
             postedTask: state.offer?.listedWorkflow == nil ? state.subject : nil,
-            attempt: (state.id, attempt), incarnation: state.incarnation, by: agent, &tx)
+            attempt: (state.id, attempt), incarnation: state.incarnation, by: agent,
+            readers: state.readers.agents, &tx)
     }
 
     /// Publishes the line without its secrets. With `postedTask`, the grants for that task protect it.
     package func publish(
         execution: (id: Name, workflow: Name)?, postedTask: Name?, attempt: (task: Name, number: Int)? = nil,
-        incarnation: WorkIncarnation?, id: UUID? = nil, by agent: Name?, _ tx: inout Transaction
+        incarnation: WorkIncarnation?, id: UUID? = nil, by agent: Name?, readers: [Name], _ tx: inout Transaction
     ) throws(NodeError) {
         var fields: [(key: String, value: JSONValue)] =
             attempt.map { [("task_id", .name($0.task)), ("attempt", .number($0.number))] } ?? []
@@ -60,7 +61,7 @@ package struct LogLine: JSONRecord {
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,
-            subject: postedTask, as: .content,
+            subject: postedTask, readers: WorkReaders(readers + [agent ?? ""]), as: .content,
             JSONValue.object(fields))
     }
 }

@@ -14,6 +14,7 @@ struct OutputBuffer: Sendable {
     let agent: Name
     /// See `TaskState.subject`.
     let subject: Name
+    let readers: WorkReaders
     /// The document that contains the task.
     let document: String
     let created: HybridTimestamp, incarnation: WorkIncarnation?
@@ -27,7 +28,8 @@ struct OutputBuffer: Sendable {
     /// An empty buffer that collects the pieces of the next pause.
     func next(after now: Instant) -> OutputBuffer {
         OutputBuffer(
-            agent: agent, subject: subject, document: document, created: created, incarnation: incarnation,
+            agent: agent, subject: subject, readers: readers, document: document, created: created,
+            incarnation: incarnation,
             token: token,
             due: now.advanced(milliseconds: Self.pauseMs), origin: origin)
     }
@@ -53,7 +55,7 @@ extension Tasks {
         let event = try tx.chargingBlobs(to: Owner(tx.documents.owner(of: output.document))) {
             try $0.publish(
                 topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
-                subject: output.subject, as: .content, data)
+                subject: output.subject, readers: output.readers, as: .content, data)
         }
         Attachments.add(event, with: data, to: output.document, created: output.created, &tx)
     }

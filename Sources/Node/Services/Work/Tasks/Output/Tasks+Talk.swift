@@ -18,8 +18,7 @@ extension Tasks {
 
     /// Responds at once, or when the task is over or its agent asks a question.
     mutating func show(_ query: Read, _ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView> {
-        try check([.read], query.task, tx)
-        let state = try state(of: query.task, tx)
+        let state = try readable(query.task, tx)
         let view = view(of: state, tx).withTotals(workflows.index, tx)
         guard query.waitMs > 0, !state.needsAttention(at: tx.nowMs) else { return .ok(view) }
         return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
@@ -31,8 +30,7 @@ extension Tasks {
     /// Responds with the events of a task after the cursor, or waits for the next one.
     mutating func follow(_ query: Follow, _ tx: inout Transaction) throws(NodeError) -> Response<TaskEvents> {
         let (task, waitMs) = (query.read.task, query.read.waitMs)
-        try check([.read], task, tx)
-        let state = try state(of: task, tx)
+        let state = try readable(task, tx)
         let view = view(of: state, tx)
         var covered = VersionVector()
         if let cursor = query.cursor {
@@ -60,10 +58,10 @@ extension Tasks {
         return Set(all).sorted()
     }
 
-    /// The grant for a task includes its topics, unless the reader is denied them.
+    /// A caller who may read a task may read all of its events, unless it is denied their topics.
     private static func reader(_ caller: Caller) -> Caller {
         let patterns = [TaskEvent.topic, TaskEvent.topic + ".*.*"].compactMap { AddressPattern(Array($0.utf8)) }
-        return caller.granted(patterns.map { Grant(.read, .topic, $0) })
+        return caller.granted(patterns.map { Grant(.read, .topic, $0) } + [Grant(.read, .task, .everything)])
     }
 
     /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have

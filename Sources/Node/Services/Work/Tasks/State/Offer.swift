@@ -68,6 +68,8 @@ struct Offer: Equatable, Sendable {
     /// The `not use model` grants that apply if a gateway does the work; nil if the work is no longer wanted.
     var modelDenials: [Grant]?
     var starters = Starters()
+    /// See `ExecutionTerms.starter` and `ExecutionTerms.owners`.
+    var starter: Name = "", owners: [Name] = []
     /// Whether the node sends the work to the agent as a request event, so that no worker is needed.
     var isDispatched = false
     /// Nil if its document has no messages.

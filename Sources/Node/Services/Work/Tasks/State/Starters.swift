@@ -48,6 +48,11 @@ struct Starters: Hashable, JSONRecord {
         .field("delegations", \.delegations, .record).omitting(json: "[]"), .required("direct", \.direct, .record),
     ]
 
+    /// The task with which a chain of delegations began, and its last starter; nil for work that was started directly.
+    var origin: (task: Name, createdMs: UInt64, starter: Name?)? {
+        delegations.first.map { ($0.task, $0.createdMs, $0.payers.names.last) }
+    }
+
     init() {}
     init(_ direct: Payers) { self.direct = direct }
 

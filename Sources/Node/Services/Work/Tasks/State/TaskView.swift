@@ -232,7 +232,7 @@ extension Tasks {
             try tx.agents.check(agent)
             let (caller, all) = (tx.caller, try Reputation.reasons(of: agent, tx))
             (self.agent, reputation) = (agent, Reputation(of: agent, tx))
-            reasons = all.filter { caller.may(.read, $0.merit.kind, $0.about) }
+            reasons = all.filter { caller.may($0.merit.kind == .task ? .use : .read, $0.merit.kind, $0.about) }
         }
     }
 }

@@ -84,9 +84,9 @@ extension Workflows {
 
     private mutating func resume(all request: ResumeAll, _ tx: inout Transaction) throws(NodeError) -> Response<Resumed>
     {
-        try tx.check(.read, .task, request.workflow)
+        try tx.check(.use, .task, request.workflow)
         let found = index.all.newest(Self.maximumResumed, before: request.cursor) { _, entry in
-            entry.isResumable && entry.workflow == request.workflow
+            entry.isResumable && entry.workflow == request.workflow && entry.isReadable(by: tx.caller)
         }
         // Reports a misspelt name. Executions can outlive their workflow, or bring their own definition.
         if found.isEmpty, index.all.newest(1, before: nil, where: { $1.workflow == request.workflow }).isEmpty {

@@ -91,6 +91,8 @@ struct ExecutionIndex: Sendable {
         var workflow: Name { profile.value.workflow }
         var author: Name { profile.value.author }
         var owner: Owner { Owner(key: profile.value.owner) }
+        var owners: [Name] { profile.value.otherOwners + (author == Owner.operator.name ? [] : [author]) }
+        var approvers: [Name] { profile.value.approvers }
         var account: ExecutionAccount { profile.value.account ?? ExecutionAccount(starter: owner) }
         var depth: Int { profile.value.depth }
         var parent: ParentLink? { child?.value.parent }

@@ -23,6 +23,10 @@ struct ExecutionSummary: JSONRecord {
         /// See `Workflow.agents`.
         var namedAgents: [Name] = []
         var depth = 0
+        /// The `ExecutionTerms.owners` besides its author.
+        var otherOwners: [Name] = []
+        /// The agents that its steps name as approvers. They are not stored, because a moved execution asks nothing.
+        var approvers: [Name] = []
 
         static let fields: [JSONField<Self>] = [
             .required("workflow", \.workflow, .anyName),
@@ -33,6 +37,7 @@ struct ExecutionSummary: JSONRecord {
             .field("tokens", \.tokens, .list(of: .anyName)).omitting(json: "[]"),
             .field("agents", \.namedAgents, .list(of: .anyName)).omitting(json: "[]"),
             .field("depth", \.depth, .count).omitting(json: "0"),
+            .field("owners", \.otherOwners, .list(of: .anyName)).omitting(json: "[]"),
         ]
     }
 
@@ -85,7 +90,9 @@ struct ExecutionSummary: JSONRecord {
             workflow: terms.workflow, versions: starts.filter { $0.definition == nil }.map(\.version),
             author: terms.author.name, owner: terms.author.owner.key, account: terms.storedAccount,
             tokens: Set(([terms.author] + terms.definers).compactMap(\.token)).sorted(),
-            namedAgents: execution.workflow.agents.sorted(), depth: terms.depth)
+            namedAgents: execution.workflow.agents.sorted(), depth: terms.depth,
+            otherOwners: terms.owners.filter { $0 != terms.author.name },
+            approvers: execution.end == nil ? execution.workflow.steps.flatMap(\.approvers) : [])
         (status, createdMs, endMs) = (execution.status, execution.createdMs, execution.end?.atMs ?? 0)
         (labels, conversation, hasUsage) = (terms.labels, terms.conversation, execution.hasUsage)
         if status.isFinal { outcomes = execution.outcomes.sorted { $0.key < $1.key } }

@@ -74,7 +74,10 @@ extension Workflows {
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }
             if type == "ended", fields.first?.value == "failed" { counters.failed += 1 }
-            Self.publish(type, execution.id, execution.incarnation, execution.terms, execution.workflow, fields, &tx)
+            let asked = type == "asked" ? fields.first?.value.string.flatMap { execution.part($0) } : nil
+            Self.publish(
+                type, execution.id, execution.incarnation, execution.terms, execution.workflow, fields,
+                approvers: asked.map { execution.work($0).approvers } ?? [], &tx)
         }
         return true
     }

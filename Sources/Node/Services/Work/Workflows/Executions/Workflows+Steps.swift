@@ -95,6 +95,7 @@ extension Workflows {
             execution: execution.shownID, workflow: execution.terms.workflow, step: step.id)
         offer.index = part.index.map { part.isUndo ? (execution.steps[part.step].items?.count ?? 0) - 1 - $0 : $0 } ?? 0
         offer.demand = demand(for: part, execution, tx)
+        (offer.starter, offer.owners) = (execution.terms.starter, execution.terms.owners)
         if part.isDraining { offer.cancellation = execution.cancellation(of: part) }
         // An agent that cleans up is not interrupted by the cancellation.
         let interruptedMs = record.cancellation == nil ? execution.reversal?.cancelledMs : nil

@@ -76,7 +76,7 @@ extension Workflows {
     }
 
     static let scheduleRoutes: [Route<Self>] = [
-        Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.read(.task)]) {
+        Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.use(.task)]) {
             (service: inout Self, page: Page<Name>, tx) in try service.list(schedules: page, tx)
         },
         Route(
@@ -93,11 +93,11 @@ extension Workflows {
         ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request, &tx) }
         .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
         Route(
-            .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+            .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.use(.task)], statuses: [404: unknown]
         ) {
             (service: inout Self, request: ByName, tx) -> Response<NamedSchedule> in
             let schedule = try schedule(request.name, tx)
-            try tx.check(.read, .task, schedule.workflow)
+            try checkMayRead(schedule, tx)
             return .ok(try service.view(of: schedule, named: request.name, tx))
         },
         Route(
@@ -109,11 +109,11 @@ extension Workflows {
         Route(
             .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
             about: "Also works for a paused schedule.",
-            tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+            tag: tag, needs: [.use(.task)], statuses: [404: unknown]
         ) {
             (_, query: TimesQuery, tx) -> Response<Times> in
             let schedule = try schedule(query.name, tx)
-            try tx.check(.read, .task, schedule.workflow)
+            try checkMayRead(schedule, tx)
             guard schedule.zone != nil else { throw unknownZone(schedule.zoneName) }
             let times = sequence(first: max(query.startMs ?? tx.nowMs, 1) - 1, next: schedule.next).dropFirst().prefix(
                 query.count)
@@ -124,6 +124,14 @@ extension Workflows {
         pausing(false, "resume", "Resume a schedule, skipping missed runs"),
     ]
 
+    /// A schedule has the input of its runs, so it is as private as they are.
+    private static func checkMayRead(_ schedule: Schedule, _ tx: borrowing Transaction) throws(NodeError) {
+        try tx.check(.use, .task, schedule.workflow)
+        let owner = schedule.author.name
+        guard !tx.caller.mayRead(work: schedule.workflow, ofAgents: WorkReaders([owner]).agents) else { return }
+        throw .foreign("the schedule", of: owner, named: schedule.workflow)
+    }
+
     private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
         Route(
             .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], traits: .end,
@@ -131,7 +139,7 @@ extension Workflows {
         ) {
             (service: inout Self, request: ByName, tx) -> Response<NamedSchedule> in
             let old = try schedule(request.name, tx)
-            try tx.check(.read, .task, old.workflow)
+            try tx.check(.use, .task, old.workflow)
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
             let workflow = try ScheduleHold.workflow(of: request.name, tx) ?? old.workflow
             let pause = try old.pause.changed(toPaused: isPaused, "schedule \(request.name.shown)", for: workflow, tx)
@@ -184,7 +192,7 @@ extension Workflows {
         [NamedSchedule]
     > {
         try page.response(sorting: tx.keys(of: .schedule), tx.meter) { name in
-            guard let schedule = try Self.findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
+            guard let schedule = try Self.findSchedule(name, tx), (try? Self.checkMayRead(schedule, tx)) != nil else {
                 return nil
             }
             return try view(of: schedule, named: name, tx)
@@ -321,7 +329,8 @@ extension Workflows {
     ) throws(NodeError) -> (ExecutionTerms, Workflow) {
         let (version, workflow) = try workflow(schedule.workflow, tx)
         let terms = ExecutionTerms(
-            workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)",
+            workflow: schedule.workflow, version: version, input: schedule.input,
+            by: "\(ExecutionTerms.schedulePrefix)\(name)",
             author: author,
             definers: [try Self.definer(of: schedule.workflow, tx)])
         return (terms, workflow)

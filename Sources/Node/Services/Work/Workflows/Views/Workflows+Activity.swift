@@ -9,7 +9,7 @@ extension Workflows {
         Route(
             .get, "/api/activity", "Count executions by status and by time",
             about: "It covers the executions that are still kept. Calls are counted only in `totals`.", tag: tag,
-            needs: [.all(.read, .task, ">")]
+            needs: [.all(.use, .task, ">")]
         ) { (service: inout Self, query: ActivityQuery, tx) in .ok(service.activity(query, tx)) }
     ]
 

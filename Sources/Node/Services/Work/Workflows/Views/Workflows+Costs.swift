@@ -11,14 +11,14 @@ extension Workflows {
         Route(
             .get, "/api/costs", "List model calls and their costs",
             about: "The newest come first. The calls of an execution stay together, at the time of its start.",
-            tag: Spending.tag, needs: [.read(.task)]
+            tag: Spending.tag, needs: [.use(.task)]
         ) { (service: inout Self, query: CostQuery, tx) in try service.costs(query, tx) },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
             about: """
                 Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The costs \
                 are at the current prices.
-                """, tag: tag, needs: [.read(.task, "{name}")], traits: .read,
+                """, tag: tag, needs: [.use(.task, "{name}")], traits: .read,
             statuses: [200: "The estimate, in dollars.", 404: unknown], audit: .exempt(.readOnly)
         ) { (service: inout Self, request: ByName, tx) in .ok(try CostEstimate(request.name, &service, tx)) },
     ]
@@ -41,7 +41,7 @@ extension Workflows {
         tx.meter.charge(steps: 4 * (family?.count ?? 0))
         func isWanted(_: Name, _ entry: ExecutionIndex.Entry) -> Bool {
             entry.hasUsage && entry.created <= last?.created ?? entry.created && query.matches(entry, tx)
-                && tx.may(.read, .task, entry.workflow)
+                && entry.isReadable(by: tx.caller)
         }
         let ids =
             if let family {

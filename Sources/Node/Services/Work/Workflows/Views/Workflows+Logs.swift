@@ -6,9 +6,11 @@ import ServiceKit
 /// The logs of agents: events on one topic for each workflow.
 extension Workflows {
     static let logRoutes: [Route<Self>] = [
-        Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.read(.task)]) {
-            (_, query: LogQuery, tx) -> Response<[LoggedLine]> in
-            try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine($0, tx) }
+        Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.use(.task)]) {
+            (service: inout Self, query: LogQuery, tx) -> Response<[LoggedLine]> in
+            try tx.acting(as: service.reader(of: query, tx)) { tx in
+                try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine($0, tx) }
+            }
         },
         Route(
             .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
@@ -19,7 +21,7 @@ extension Workflows {
             ], audit: .exempt(.content)
         ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
-            let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
+            let known = try new.execution.map { try service.execution($0, involving: tx.caller, tx).execution }
             let topic = Name(LogLine.topic + (known?.terms.listedWorkflow ?? LogLine.unnamed).text)
             if let id = new.id, try isLogged(new.line, under: EventKey(id, .bus, topic), tx) {
                 return .ok(MessageView(message: "The line was already logged"))
@@ -29,10 +31,20 @@ extension Workflows {
                 execution: known.map { ($0.id, $0.terms.listedWorkflow) },
                 postedTask: known?.terms.isForPostedTask == true ? known?.terms.workflow : nil,
                 incarnation: known?.incarnation, id: new.id,
-                by: agent, &tx)
+                by: agent, readers: known?.terms.owners ?? [tx.caller.name ?? ""], &tx)
             return .created(MessageView(message: "Logged"))
         }.idempotent(.byID),
     ]
+
+    /// The owner of work may read all of its lines, also those that name no readers.
+    private func reader(of query: LogQuery, _ tx: borrowing Transaction) -> Caller {
+        let caller = tx.caller
+        var isOwner = query.execution.flatMap { index.all[$0] }?.isReadable(by: caller) ?? false
+        if let task = query.task, let poster = tx.reading(TaskBoard.self, { $0.index.all[task]?.summary.createdBy }) {
+            isOwner = isOwner || caller.mayRead(work: task, ofAgents: [poster])
+        }
+        return isOwner ? caller.granted([Grant(.read, .task, .everything)]) : caller
+    }
 
     /// Whether a request repeats an earlier one. Throws 409 if another event has its id, and throws to wait for the archive.
     private static func isLogged(_ line: LogLine, under key: EventKey, _ tx: borrowing Transaction) throws(NodeError)

@@ -9,10 +9,10 @@ import Spending
 /// that `correlation_id`.
 extension Workflows {
     static let traceRoutes: [Route<Self>] = [
-        Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
+        Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.use(.task)]) {
             (service: inout Self, page: Page<HybridTimestamp>, tx) -> Response<[TraceTree]> in
             try service.response(for: page, tx) {
-                $1.parent?.call == nil && tx.may(.read, .task, $1.workflow)
+                $1.parent?.call == nil && $1.isReadable(by: tx.caller)
             } related: {
                 $0.tracedDescendants(of: $1)
             } element: { service, id in

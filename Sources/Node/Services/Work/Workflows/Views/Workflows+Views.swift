@@ -14,13 +14,15 @@ package struct ExecutionView: JSONView {
     }
 
     private let head: Head
-    /// Nil in a list if no reachable node has its details.
+    /// Nil if the reader may not see its details, and in a list if no reachable node has them.
     private let execution: Execution?
     private var detailsError: String?
     /// Lists leave out the input and the steps.
     fileprivate var isFull = false
     fileprivate var waiting: [Waiting]?, keyHolder: Name?
     fileprivate var totals = WorkTotals()
+    /// For a reader who may see only these steps.
+    private var ownSteps: [StepView]?
 
     fileprivate init(execution: Execution) {
         self.execution = execution
@@ -28,6 +30,18 @@ package struct ExecutionView: JSONView {
             id: execution.id, workflow: execution.terms.workflow, author: execution.terms.author.name,
             status: execution.status, createdMs: execution.createdMs, endMs: execution.end?.atMs,
             labels: execution.terms.labels, conversation: execution.terms.conversation, parent: execution.parent)
+    }
+
+    /// The view of a worker or approver, without the data of the execution and its other steps.
+    fileprivate init(_ whole: Execution, only steps: Set<Int>) {
+        let terms = whole.terms
+        execution = nil
+        detailsError =
+            "the rest belongs to \(terms.starter.shown), and needs the grant `read task \(terms.workflow.shown)`"
+        ownSteps = steps.sorted().map { StepView(execution: whole, at: $0) }
+        head = Head(
+            id: whole.id, workflow: terms.workflow, author: terms.author.name, status: whole.status,
+            createdMs: whole.createdMs, endMs: whole.end?.atMs, labels: [:], conversation: nil, parent: whole.parent)
     }
 
     init(_ id: Name, _ entry: ExecutionIndex.Entry, withoutDetails error: NodeError) {
@@ -95,7 +109,7 @@ package struct ExecutionView: JSONView {
             .omittingNull,
         .computed(
             "details_error", \.detailsError, .optional(.text),
-            "In a list: why the details of a finished execution cannot be read. Its `output` and `error` are missing."
+            "Why its input, `output` and `error` are missing: the caller only takes part in it, or in a list, no node has them."
         ).omittingNull,
     ]
 
@@ -105,7 +119,7 @@ package struct ExecutionView: JSONView {
     private var error: MessageView? { execution?.error.map { MessageView(message: $0) } }
     private var input: JSONValue? { isFull ? execution?.terms.input : nil }
     private var steps: [StepView]? {
-        guard isFull, let execution else { return nil }
+        guard isFull, let execution else { return ownSteps }
         return execution.steps.indices.map { StepView(execution: execution, at: $0) }
     }
 
@@ -202,8 +216,16 @@ extension Workflows {
     package mutating func view(of id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
         -> ExecutionView
     {
-        let execution = try execution(id, for: reader, tx)
-        return view(of: execution, tx)
+        let (execution, steps) = try execution(id, involving: reader, tx)
+        return view(of: execution, only: steps, tx)
+    }
+
+    /// `steps` is nil for a reader who may see all of it.
+    func view(of execution: Execution, only steps: Set<Int>?, _ tx: borrowing Transaction) -> ExecutionView {
+        guard let steps else { return view(of: execution, tx) }
+        var view = ExecutionView(execution, only: steps)
+        view.waiting = waiting(for: execution.open.filter { steps.contains($0.step) }, execution, tx)
+        return view
     }
 
     /// With `isShort`, as in lists.
@@ -212,15 +234,17 @@ extension Workflows {
         var view = ExecutionView(execution: execution)
         view.totals = index.totals(of: execution, tx.meter)
         guard !isShort else { return view }
-        (view.isFull, view.waiting) = (true, waiting(execution, tx))
+        (view.isFull, view.waiting) = (true, waiting(for: execution.open, execution, tx))
         view.keyHolder = Permits.holder(ofKeyAwaitedBy: .execution(execution.id), tx)
         return view
     }
 
     /// Human-readable reasons why an execution is still running.
-    private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
+    private func waiting(for parts: some Sequence<Execution.Part>, _ execution: Execution, _ tx: borrowing Transaction)
+        -> [ExecutionView.Waiting]
+    {
         let slice = tx.meter.slice()
-        return execution.open.prefix(100).map {
+        return parts.prefix(100).map {
             ExecutionView.Waiting(step: $0.name, why: reason(toWaitFor: $0, execution, slice, tx))
         }
     }

@@ -84,9 +84,10 @@ extension Workflows {
                 let pending = questions.prefix(most).map { PendingApproval($0, of: task, slice, meter) }
                 return pending.isEmpty ? nil : Approvals(execution: nil, name: nil, pending: pending)
             case .execution(let id, let steps):
-                guard let execution = try? execution(id, for: tx.caller, tx) else { return nil }
-                var pending = execution.pendingApprovals(slice, meter)
-                for task in steps.sorted(by: { $0.id < $1.id }) where pending.count < most {
+                guard let execution = try? execution(id, for: .node, tx) else { return nil }
+                let (caller, isOwner) = (tx.caller, execution.terms.isReadable(by: tx.caller))
+                var pending = execution.pendingApprovals(slice, meter) { isOwner || $0.contains(where: caller.stands) }
+                for task in steps.sorted(by: { $0.id < $1.id }) where isOwner && pending.count < most {
                     let record = task.id.executionAndPart.flatMap { execution.task($0.part) }
                     let questions = (record?.pendingQuestions(at: tx.nowMs) ?? []).prefix(most - pending.count)
                     pending += questions.map { PendingApproval($0, of: task, slice, meter) }
@@ -102,7 +103,7 @@ extension Workflows {
     private mutating func callerName(of execution: Execution, _ tx: borrowing Transaction) throws(NodeError) -> Name? {
         guard let link = execution.parent, link.call != nil, execution.workflow.soleAgent == nil else { return nil }
         if let parent = link.execution { return try findUnlessMoved(parent, tx)?.title }
-        guard tx.may(.read, .task, link.task) else { return nil }
+        guard tx.may(.use, .task, link.task) else { return nil }
         return try posted(link.task, tx)?.record.decision?.agent
     }
 
@@ -113,11 +114,13 @@ extension Workflows {
         let tasks = Dictionary(grouping: tx.reading(TaskBoard.self) { $0.asking.values }, by: \.execution)
         var found: [(created: HybridTimestamp, asker: Asker)] = []
         for id in index.asking.union(tasks.keys.compactMap { $0 }) {
-            guard let entry = index.all[id], tx.may(.read, .task, entry.workflow) else { continue }
+            guard let entry = index.all[id],
+                tx.caller.mayRead(work: entry.workflow, ofAgents: entry.owners + entry.approvers)
+            else { continue }
             var query = query
             // A call has no conversation of its own, but a turn waits for its approvals.
             if query.conversation != nil, let turn = index.all[index.root(of: id)],
-                turn.conversation == query.conversation, tx.may(.read, .task, turn.workflow)
+                turn.conversation == query.conversation, tx.may(.use, .task, turn.workflow)
             {
                 query.conversation = nil
             }
@@ -125,7 +128,7 @@ extension Workflows {
             found.append((entry.created, .execution(id, steps: tasks[id] ?? [])))
         }
         for task in tasks[nil] ?? [] {
-            if query.matches(posted: task, tx), tx.may(.read, .task, task.id) {
+            if query.matches(posted: task, tx), tx.caller.mayRead(work: task.id, ofAgents: [task.createdBy]) {
                 found.append((task.created, .task(task)))
             }
         }
@@ -146,8 +149,12 @@ extension Workflows.ExecutionQuery {
 }
 
 extension Execution {
-    fileprivate func pendingApprovals(_ slice: Meter.Slice, _ meter: Meter) -> [PendingApproval] {
-        open.filter(asks).prefix(PendingApproval.maximumCount).compactMap { part -> PendingApproval? in
+    /// `isShown` gets the approvers that a step names.
+    fileprivate func pendingApprovals(_ slice: Meter.Slice, _ meter: Meter, isShown: ([Name]) -> Bool)
+        -> [PendingApproval]
+    {
+        let shown = open.filter { asks($0) && isShown(work($0).approvers) }
+        return shown.prefix(PendingApproval.maximumCount).compactMap { part -> PendingApproval? in
             guard case .approval(let question, let by, _, _) = work(part), let decision = decision(part.name) else {
                 return nil
             }

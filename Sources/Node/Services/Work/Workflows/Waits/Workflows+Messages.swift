@@ -84,7 +84,7 @@ extension Execution {
 extension Workflows {
     static let messageRoute = Route<Self>(
         .post, "/api/executions/{id}/messages", "Send a message to an execution",
-        about: "It is kept until a `receive` of one of its steps takes it.", tag: tag, needs: [.start(), .read(.task)],
+        about: "It is kept until a `receive` of one of its steps takes it.", tag: tag, needs: [.start(), .use(.task)],
         statuses: NewMessage.statuses, audit: .exempt(.work),
         coordinated: Coordination { (service: inout Self, message: NewMessage, tx) in
             let document = DocumentKind.execution.name(try service.recipient(of: message, tx).id)

@@ -1,0 +1,84 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// The caller in whose conversations a task continues (docs/reference/ownership.md#conversations).
+package struct ConversationOwner: Hashable, Sendable {
+    /// An agent or a subject. It is empty for all operators.
+    package let name: Name
+
+    package init(name: Name) { self.name = name }
+
+    /// `account` is charged for the request that `name` has made.
+    package init(_ name: Name, account: Owner) { self.name = account.isOperator ? "" : name }
+
+    package init(_ caller: Caller) { self.init(caller.name ?? "", account: caller.owner) }
+}
+
+extension Tasks {
+    /// The owner and the `conversation_id` of a task on which the caller works.
+    ///
+    /// Work that an agent starts for its task has the same owner, so an agent that delegates keeps its callers apart.
+    ///
+    /// - Throws: 403 unless the caller has the task, or has just lost it and may still clean up.
+    package mutating func conversation(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (
+        owner: ConversationOwner, ofTask: Name?
+    ) {
+        try check([.work], task, tx)
+        let (state, caller) = (try state(of: task, tx), tx.caller)
+        let attempt = state.record.attempts.last { caller.stands(for: $0.agent) }
+        guard
+            caller.isOperator
+                || attempt.map({ [now = tx.nowMs] in Starters.pay(for: $0, in: state.record, atMs: now) }) == true
+        else {
+            throw NodeError(
+                .forbidden, "for_task: the caller does not work on the task \(task.shown); use the client of that task",
+                field: "for_task")
+        }
+        let id = (try? input(of: state, tx))?.conversation
+        guard let origin = state.starters.origin else { return (Self.owner(of: state, tx), id) }
+        if let first = try find(origin.task, tx), first.created.milliseconds == origin.createdMs {
+            return (Self.owner(of: first, tx), id)
+        }
+        let own = Self.owner(of: state, tx)
+        return (own.name.isEmpty ? own : origin.starter.map(ConversationOwner.init) ?? own, id)
+    }
+
+    private static func owner(of state: TaskState, _ tx: borrowing Transaction) -> ConversationOwner {
+        let account = Owner(tx.documents.owner(of: state.address.document))
+        return ConversationOwner(state.offer?.starter ?? state.poster, account: account)
+    }
+
+    /// The caller who has started a task or its execution; nil if that is no longer kept. It reads only the indexes.
+    package func starter(of task: Name, _ tx: borrowing Transaction) -> ConversationOwner? {
+        guard let (id, _) = task.executionAndPart else {
+            let account = Owner(tx.documents.owner(of: DocumentKind.task.name(task)))
+            return board.index.all[task].map { ConversationOwner($0.summary.createdBy, account: account) }
+        }
+        guard let entry = workflows.index.all[id] else { return nil }
+        if entry.isForPostedTask { return starter(of: entry.workflow, tx) }
+        return ConversationOwner(entry.author, account: entry.owner)
+    }
+
+    /// By `conversation_id`: the tasks and executions that are still kept. It reads all entries of both indexes.
+    package func turns(where isWanted: (Name) -> Bool, _ tx: borrowing Transaction) -> [Name: [(
+        starter: ConversationOwner, created: HybridTimestamp
+    )]] {
+        let (tasks, executions) = (board.index.all, workflows.index.all)
+        tx.meter.charge(steps: (tasks.count + executions.count) / 4)
+        var found: [Name: [(starter: ConversationOwner, created: HybridTimestamp)]] = [:]
+        for id in tasks.newest(.max, before: nil, where: { $1.summary.conversation.map(isWanted) == true }) {
+            guard let entry = tasks[id], let conversation = entry.summary.conversation,
+                let starter = starter(of: id, tx)
+            else { continue }
+            found[conversation, default: []].append((starter, entry.created))
+        }
+        for id in executions.newest(.max, before: nil, where: { $1.conversation.map(isWanted) == true }) {
+            guard let entry = executions[id], let conversation = entry.conversation else { continue }
+            found[conversation, default: []].append(
+                (ConversationOwner(entry.author, account: entry.owner), entry.created))
+        }
+        return found
+    }
+}
