@@ -3,8 +3,8 @@ import ServiceKit
 
 /// The tools for reading a chat.
 ///
-/// Nodes keep no sessions, so a client without a cursor continues at its agent's read mark. That mark is a time, and misses
-/// older messages that arrive late, as after a partition. A cursor does not.
+/// Nodes keep no sessions, so a client without a cursor continues at its agent's read mark. The mark includes the
+/// feed's cursor, so older messages that arrive late, as after a partition, stay unread.
 extension MCP.Client {
     static let chatReadingTools = [
         Tool(
@@ -40,7 +40,7 @@ extension MCP.Client {
                 let messages = arguments.wantsUnread ? all.filter { $0["from"]?.string != agent } : all
                 // Do not respond with an empty page if there may be messages of others after it.
                 let continues = page["more"] == .bool(true) || !all.isEmpty && response.atMs < until
-                return markRead(all.last?["id"]?.string, in: arguments.chat) { _ in
+                return markRead(all.last?["id"]?.string, in: arguments.chat, cursor: page["cursor"]) { _ in
                     guard messages.isEmpty, continues, page["recovered"] == .bool(true) else {
                         let result = ChatPage(messages, in: arguments.chat, of: page)
                         return succeed(result.text, result)
@@ -64,11 +64,12 @@ extension MCP.Client {
     }
 
     /// Marks the messages up to this one as read, and continues with the number of unread ones.
-    private func markRead(_ message: String?, in chat: String, then: @escaping @Sendable (Int) -> ExchangeStep)
-        -> ExchangeStep
-    {
+    private func markRead(
+        _ message: String?, in chat: String, cursor: JSONValue? = nil, then: @escaping @Sendable (Int) -> ExchangeStep
+    ) -> ExchangeStep {
         guard let message else { return then(0) }
-        return ask(.post("/api/chats/\(chat)/messages/\(message)/read", ["agent_id": .string(agent)])) {
+        let mark = JSONValue.members(["agent_id": .string(agent), "cursor": cursor])
+        return ask(.post("/api/chats/\(chat)/messages/\(message)/read", mark)) {
             then($0.body["unread"]?.wholeNumber ?? 0)
         }
     }
@@ -83,7 +84,7 @@ private struct ReadChat: ToolArguments {
         .field(
             "last", \.last, .optional(.integer(1...MCP.Client.pageLimit)),
             "Read this many of the newest messages instead."),
-        .text("cursor", \.cursor, "From your previous call. With it, you also get messages that were delayed."),
+        .text("cursor", \.cursor, "From your previous call. Continues there, whatever is marked as read."),
         .wait(\.waitMs, for: "a message"),
     ]
 

@@ -11,13 +11,15 @@ import JSON
 /// The text is one `CompactVector`. If more pages follow, it continues with `.VECTOR.TIME` for `searched`.
 package struct FeedCursor: Sendable {
     /// The client needs none of these entries.
-    fileprivate var seen = CompactVector()
+    package fileprivate(set) var seen = CompactVector()
     /// The previous page has searched these entries up to this hybrid time. It only saves work: without it, each page
     /// would read the archive from the start.
     fileprivate var searched: (entries: CompactVector, time: UInt64)?
 
     /// The cursor of a client that has read nothing.
     package init() {}
+
+    package init(seen: CompactVector) { self.seen = seen }
 
     /// Nil unless the text is that of a cursor.
     package init?(text: Substring) {

@@ -122,7 +122,7 @@ struct ChatFaultTests {
         world.run(milliseconds: 20_000)
         for i in 0..<3 {
             #expect(world.messageIDs(i, as: "o") == (0..<20).map(id))
-            #expect(world.unread(i, "o") == 6, "the later mark counts")
+            #expect(world.unread(i, "o") == 8, "each mark covers the messages of its own side")
         }
         Self.checkAgreement(&world)
     }

@@ -160,7 +160,11 @@ struct Chat: Sendable {
     /// The number of a member's unread messages in memory. Call `readReceipts` first.
     mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
         guard exists, self[participant].isMember else { return 0 }
-        return timeline.unread(by: participant, after: readMark(of: participant), log, isHidden)
+        let isHidden = isHidden
+        let late = lateMessages(for: participant, log).count {
+            $0.sender != UInt32(participant) && (!$0.isPrivate || $0.receiver == participant) && !isHidden($0)
+        }
+        return late + timeline.unread(by: participant, after: readMark(of: participant), log, isHidden)
     }
 
     /// The hybrid time after which messages are unread for a member.
@@ -293,6 +297,7 @@ struct Chat: Sendable {
     private mutating func forgetReceipts() {
         for number in participants.values.indices {
             participants.values[number].receipts = []
+            participants.values[number].readEntries = ReadEntries()
             (participants.values[number].read, participants.values[number].delivered) = (0, 0)
         }
     }
@@ -313,6 +318,7 @@ struct Chat: Sendable {
             }
             if receipt.isRead {
                 participants.values[number].read = max(self[number].read, receipt.time)
+                participants.values[number].readEntries.merge(ReadEntries(receipt: value, time: receipt.time))
             } else {
                 participants.values[number].delivered = max(self[number].delivered, receipt.time)
             }

@@ -188,13 +188,14 @@ extension Chats {
     /// Writes read or delivery receipts (selected by `prefix`) for the given participants. Each log writes its own
     /// field, so this also removes obsolete fields left by this node's earlier logs and by former members.
     mutating func writeReceipts(
-        _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ tx: inout Transaction
+        _ chat: Int, _ times: [Int: UInt64], _ prefix: String, entries: ReadEntries? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let name = DocumentKind.receipts.name(index.key(of: chat))
         var changes: [DocumentMap.Change] = tx.documents.exists(name) ? [] : [.create]
         for (participant, time) in times.sorted(by: { $0.key < $1.key }) {
             var value: [UInt8] = []
             value.append(littleEndian: time)
+            entries?.encode(into: &value)
             let field = "\(prefix)\(index[chat].name(of: participant))/\(tx.cluster.myLog)"
             changes.append(.set(field: field, value: value))
         }

@@ -13,7 +13,9 @@ struct FeedQuery: JSONRecord {
         .field(
             "last", \.last, .optional(.integer(0...Paging.maximumLimit)),
             "Instead of `cursor`: start with this many of the newest messages."),
-        .field("unread", \.startsAtUnread, .bool, "Instead of `cursor`: start after the messages that count as read."),
+        .field(
+            "unread", \.startsAtUnread, .bool, "Instead of `cursor`: start with the messages that do not count as read."
+        ),
         .field(
             "max_messages", \.limit, .optional(.integer(1...Paging.maximumLimit)),
             "The most messages in the response. By default `last`, or else \(Paging.defaultLimit)."),
@@ -55,6 +57,8 @@ extension Chats {
         let feed =
             if let last = query.last {
                 try newest(min(last, query.limit ?? last), of: chat, for: reader, tx)
+            } else if query.startsAtUnread, let late = try late(query, of: chat, for: reader, tx) {
+                late
             } else {
                 try unseen(query, of: chat, for: reader, tx)
             }
@@ -91,6 +95,27 @@ extension Chats {
             isRecovered: unseen.isComplete)
     }
 
+    /// The unread messages that are older than a member's read mark; nil if there are none.
+    private mutating func late(
+        _ query: FeedQuery, of chat: Int, for reader: Member?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> ChatFeed? {
+        index[chat].readReceipts(tx)
+        guard let reader, let unseen = try index[chat].lateEntries(of: reader.participant, tx.events) else {
+            return nil
+        }
+        let mark = index[chat][reader.participant].read
+        let start = HybridTimestamp(time: unseen.start - 1, replica: ReplicaID(.max))
+        let limit = query.limit ?? Paging.defaultLimit
+        let page = try page(of: chat, for: reader, after: start, Page(limit: limit), among: unseen, tx)
+        let events = Array(page.events.prefix { $0.stamp.time <= mark })
+        guard !events.isEmpty else { return nil }
+        let afterMark = HybridTimestamp(time: mark + 1, replica: ReplicaID(0))
+        let next = tx.events.cursor(FeedCursor(), after: events, end: min(page.next ?? afterMark, afterMark))
+        return ChatFeed(
+            messages: Array(page.messages.prefix(events.count)), cursor: text(of: next, in: chat), hasMore: true,
+            isRecovered: true)
+    }
+
     /// The hybrid time from which messages are unread for a member.
     private mutating func firstUnreadTime(
         of reader: Member?, in chat: Int, _ tx: borrowing Transaction
@@ -104,7 +129,7 @@ extension Chats {
         "\(cursorTag(of: chat, index[chat].createdAt)).\(cursor.text)"
     }
 
-    private func cursor(_ text: String, of chat: Int) throws(NodeError) -> FeedCursor {
+    func cursor(_ text: String, of chat: Int) throws(NodeError) -> FeedCursor {
         guard !text.isEmpty else { return FeedCursor() }
         let parts = text.split(separator: ".", maxSplits: 1)
         guard parts.count == 2, let cursor = FeedCursor(text: parts[1]) else {

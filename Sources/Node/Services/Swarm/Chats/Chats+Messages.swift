@@ -14,11 +14,14 @@ struct MessageQuery: JSONRecord {
 }
 
 struct ReadMark: JSONRecord {
-    var id: Name = "", message = "", agent: Name?
+    var id: Name = "", message = "", agent: Name?, cursor: String?
 
     static let fields: [JSONField<Self>] = [
         .chat(\.id), .required("message_id", \.message, .text(bytes: 0...Int.max, format: "uuid"), "The message's id."),
         .field("agent_id", \.agent, .optional(.name), "The reader; the calling agent by default."),
+        .field(
+            "cursor", \.cursor, .optional(.text),
+            "The feed's cursor after the message. Older messages that it does not cover stay unread."),
     ]
 }
 
@@ -265,9 +268,13 @@ extension Chats {
         // The archive is searched before the write.
         let archived = try archivedUnread(of: [chat: reader.participant], after: entry.time, tx)
         var stamp: HybridTimestamp?
-        if index[chat][reader.participant].read < entry.time {
-            stamp = try writeReceipts(
-                chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
+        var given: FeedCursor?
+        if let text = mark.cursor { given = try cursor(text, of: chat) }
+        let before = index[chat][reader.participant]
+        let entries = index[chat].readEntries(of: reader.participant, marking: entry.time, given: given, tx.events)
+        if before.read < entry.time || before.readEntries != entries {
+            let times = [reader.participant: max(before.read, entry.time)]
+            stamp = try writeReceipts(chat, times, Receipt.readPrefix, entries: entries, &tx)
         }
         index[chat].readReceipts(tx)
         var count = archived[chat] ?? UnreadCount()

@@ -128,7 +128,7 @@ extension Chats {
             .get, "/api/agents/{agent_id}/unread", "Count an agent's unread messages",
             about:
                 "Counts the messages from others that the agent may see, and that were sent after it joined the chat "
-                + "and after the last one that it marked as read.",
+                + "and that it has not marked as read.",
             tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [200: "The total, and the count for each chat.", 403: forbidden, 404: unknown],
             handler: served { try $0.showUnread($1, $2) }),

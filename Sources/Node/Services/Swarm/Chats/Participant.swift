@@ -8,8 +8,8 @@ import JSON
 ///
 /// | field | value |
 /// |---|---|
-/// | `r/<agent>/<log>` | 8 bytes, a read receipt: the hybrid clock time up to which the agent has read |
-/// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
+/// | `r/<agent>/<log>` | 8 bytes, a read receipt: the hybrid clock time up to which the agent has read; then its `ReadEntries` |
+/// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: that time for messages that were sent to the agent |
 struct Participant: Sendable {
     /// Nil if this node knows of no current or past membership.
     var membership: ChatMembership?
@@ -25,6 +25,7 @@ struct Participant: Sendable {
     var lastMessage: UInt64 = 0
     /// The hybrid clock time up to which the agent has marked messages as read.
     var read: UInt64 = 0
+    var readEntries = ReadEntries()
     /// The hybrid clock time up to which messages were delivered to the agent.
     var delivered: UInt64 = 0
     /// The fields from which `read` and `delivered` were computed. Some may have expired since.
