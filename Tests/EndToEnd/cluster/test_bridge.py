@@ -126,6 +126,35 @@ def test_a_bridge_logs_a_gap_and_continues(make_cluster):
     finally:
         output = bridge.stop()
     assert "missed events that a no longer stores" in output
+    [record] = b[0].get("/api/context/bridges?prefix=missed/a/").json()
+    assert record["value"]["gaps"]
+
+
+def test_a_refused_event_is_announced_and_crosses_once_the_bridge_may_copy_it(make_cluster):
+    a, b = (make_cluster(1, extra=("--cluster", name)).start() for name in "ab")
+
+    def start(topics: str) -> Bridge:
+        grants = [f"relay topic {topics}", "read cluster status", "read context bridges", "write context bridges"]
+        token = b[0].post("/api/access/tokens", {"subject": "bridge", "grants": grants}).json()["token"]
+        return Bridge(a, b, "--topic", "jobs.>", "--direction", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
+
+    def records() -> list[dict]:
+        return [entry["value"] for entry in b[0].get("/api/context/bridges?prefix=missed/").json()]
+
+    [refused], allowed = publish(a[0], "jobs.pay", 1), publish(a[0], "jobs.build", 1)
+    bridge = start("jobs.build")
+    try:
+        poll(lambda: jobs(b[0]) == allowed, 20, "the later event has crossed")
+    finally:
+        bridge.stop()
+    [record] = records()
+    assert (record["id"], record["topic"]) == (refused, "jobs.pay") and "topic jobs.pay" in record["reason"]
+    assert f"missed/a/{refused}" in b[0].get("/api/events/topic/hypha.context.bridges").text
+    bridge = start("jobs.>")
+    try:
+        poll(lambda: b[0].get(f"/api/events/{refused}").ok and not records(), 20, "the refused event has crossed")
+    finally:
+        bridge.stop()
 
 
 def test_a_one_way_bridge_reports_refused_events(cells):

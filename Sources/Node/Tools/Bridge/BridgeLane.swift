@@ -39,10 +39,33 @@ package final class BridgeLane: Sendable {
     /// resumes from the cursor that was last saved in the target cluster.
     package func run() async throws {
         var backoff = Backoff()
+        do { try await retryRefused() } catch { log("cannot retry the refused events: \(error)") }
         while true {
             do { try await forward { backoff = Backoff() } } catch { log("\(error); retrying") }
             try await backoff.wait()
         }
+    }
+
+    /// Forwards the events that the target has refused in earlier runs, for example for lack of a grant.
+    private func retryRefused() async throws {
+        let prefix = MissedEvents.prefix(of: source.name)
+        for try await record in target.client.contextEntries(in: Self.namespace, prefix: prefix) {
+            guard let id = record["value"]?["id"]?.string, filter.includes(record["value"] ?? .null) else { continue }
+            do {
+                let stored = try await source.client.request(.get, "/api/events/\(id)")
+                guard filter.includes(stored),
+                    let event = BridgedEvent.make(of: stored, from: source.name, to: target.name)
+                else { continue }
+                try await send([["event": copier.copyBlobs(of: event)]])
+                try await target.client.request(.delete, "/api/context/\(Self.namespace)/\(prefix + id)")
+            } catch let error as APIError where error.isAbsent || Self.rejections.contains(error.status) {
+                continue
+            }
+        }
+    }
+
+    private func send(_ writes: [JSONValue]) async throws {
+        try await target.client.request(.post, "/api/batch", body: ["writes": .array(writes)], retry: .idempotent)
     }
 
     private func forward(onProgress: () -> Void) async throws {
@@ -56,7 +79,7 @@ package final class BridgeLane: Sendable {
         while true {
             var (events, bytes, next) = ([JSONValue](), 0, Optional(try await session.next()))
             while let message = next {
-                if let event = event(in: message) {
+                if let event = try await event(in: message) {
                     events.append(try await copier.copyBlobs(of: event))
                     // Blobs count too, so that an event does not wait for the copies of hundreds of later ones.
                     bytes += event.referencedBlobs.reduce(event.encoded().count) {
@@ -76,18 +99,20 @@ package final class BridgeLane: Sendable {
     }
 
     /// Extracts the event to forward from a message, if there is one.
-    private func event(in message: JSONValue) -> JSONValue? {
+    private func event(in message: JSONValue) async throws -> JSONValue? {
         switch Subscription.Element(message) {
         case .event(let event, _) where filter.includes(event.json):
             return BridgedEvent.make(of: event.json, from: source.name, to: target.name)
         case .event: log("skipped an event: it matches no --topic or --scope of this bridge")
-        case .gap(let ranges): log("missed events that \(source.name) no longer stores: \(JSONValue.array(ranges))")
+        case .gap(let ranges):
+            log("missed events that \(source.name) no longer stores: \(JSONValue.array(ranges))")
+            try await send([MissedEvents(gaps: Array(ranges.prefix(100)), from: source.name).write(in: Self.namespace)])
         case nil: break
         }
         return nil
     }
 
-    /// Writes events and the cursor that follows them. Events that the target cluster rejects are skipped.
+    /// Writes events and the cursor that follows them. Events that the target cluster rejects are recorded and skipped.
     private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?, attempt: Int = 1) async throws {
         var writes = events.map { JSONValue.members(["event": $0]) }
         if let cursor {
@@ -96,7 +121,7 @@ package final class BridgeLane: Sendable {
         }
         guard !writes.isEmpty else { return }
         do {
-            try await target.client.request(.post, "/api/batch", body: ["writes": .array(writes)], retry: .idempotent)
+            try await send(writes)
         } catch let error as APIError where Self.rejections.contains(error.status) && !events.isEmpty {
             guard events.count > 1 else {
                 // The target may have collected a blob between its copy and this write.
@@ -104,6 +129,8 @@ package final class BridgeLane: Sendable {
                     return try await publish([copier.copyBlobs(of: event)], cursor, attempt: 2)
                 }
                 log("skipped an event: \(error.message)")
+                let record = MissedEvents(refused: events[events.startIndex], from: source.name, reason: error.message)
+                try await send([record.write(in: Self.namespace)])
                 return try await publish([], cursor)
             }
             // One rejected event fails the whole batch, so bisect to find it.
