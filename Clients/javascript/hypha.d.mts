@@ -21,6 +21,9 @@ export class Client {
   /**
    * Ends the connection that keeps the agent present, all streams, and all waits for a turn. Workers take no new tasks. Node.js
    * does not exit while one of these is open. You can continue to use the client.
+   *
+   * It acknowledges the messages of `receive`, except those that a loop over them has not reached. If a `subscribe` has had a gap
+   * and the client has no `onError`, it rejects with `EventsMissed`.
    */
   close(): Promise<void>;
 
@@ -131,10 +134,14 @@ export class Client {
   /** Puts a message into an agent's mailbox, or with "broadcast" into all mailboxes. */
   send<T>(to: string, content: T, options?: { messageType?: string; correlationId?: string; priority?: number }): Promise<Message<T>>;
   /**
-   * Takes messages from the agent's mailbox, and waits up to `waitMs` for the first one. If the node fails meanwhile, this
-   * rejects with `ClusterUnreachable`. Taken messages are then in /api/bus/history.
+   * Acknowledges the previous messages, and returns the next ones from the agent's mailbox. It waits up to `waitMs` for the first.
+   * If the process ends before the next `receive` or `close`, the messages are offered again within 30 seconds.
+   *
+   * It rejects once with `EventsMissed` if the mailbox has dropped messages.
    */
-  receive<T = unknown>(options?: { waitMs?: number; limit?: number }): Promise<Message<T>[]>;
+  receive<T = unknown>(options?: { waitMs?: number; limit?: number; signal?: AbortSignal }): Promise<Message<T>[]>;
+  /** Marks the messages of `receive` as done, without receiving more. */
+  acknowledge(): Promise<void>;
 
   /** Returns an entry of the shared context, or null. The default namespace is `global`. */
   getContext<T = unknown>(key: string, options?: { namespace?: string }): Promise<ContextEntry<T> | null>;
@@ -205,7 +212,7 @@ export interface Chat {
   say<T>(content: T, options?: SayOptions): Promise<ChatMessage<T>>;
   /**
    * Returns the messages after `cursor`, at first all, and advances it. They include older ones that a healed partition has
-   * brought. If some may have been deleted unread, `onError` receives an `EventsMissed`.
+   * brought. If some may have been deleted unread, it rejects with `EventsMissed`, and the next call continues after the gap.
    */
   read<T = unknown>(start?: FeedStart): Promise<ChatMessage<T>[]>;
   /**

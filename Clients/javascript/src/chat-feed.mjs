@@ -1,7 +1,27 @@
 import { EventsMissed } from "./errors.mjs";
 import { POLL_MS } from "./waiting.mjs";
 
-/** @typedef {{ messages: API.ChatMessage<any>[], cursor: string, more: boolean, recovered: boolean }} FeedPage */
+/** @typedef {{ messages: API.ChatMessage<any>[], cursor: string, more: boolean, recovered: boolean, gap?: EventsMissed }} FeedPage */
+
+/**
+ * Throws the gaps among the items. Unlike a generator, the iterator can continue afterwards.
+ * @template T
+ * @param {AsyncGenerator<T | EventsMissed, void>} items
+ * @returns {AsyncIterableIterator<T>}
+ */
+function throwingGaps(items) {
+  /** @type {AsyncIterableIterator<any>} */
+  const iterator = {
+    async next() {
+      const item = await items.next();
+      if (item.value instanceof EventsMissed) throw item.value;
+      return item;
+    },
+    return: () => items.return(),
+    [Symbol.asyncIterator]: () => iterator,
+  };
+  return iterator;
+}
 
 /** Reads the messages of a chat, and remembers how far (docs/reference/chats.md#catching-up). */
 export class ChatFeed {
@@ -19,6 +39,11 @@ export class ChatFeed {
    * @type {Set<string>}
    */
   #yielded = new Set();
+  /**
+   * The cursors after which messages are missing, as the application already knows.
+   * @type {Set<string>}
+   */
+  #knownGaps = new Set();
 
   /**
    * @param {import("./chat-routes.mjs").ChatRoutes} routes
@@ -35,12 +60,16 @@ export class ChatFeed {
    */
   async read(start) {
     const { position, skipped } = this.#begin(start, {});
-    let page = await this.#fetch(position);
-    const messages = [...page.messages];
-    while (page.more) {
-      page = await this.#fetch({ cursor: page.cursor });
+    const messages = [];
+    let page;
+    do {
+      page = await this.#fetch(page ? { cursor: page.cursor } : position);
+      if (page.gap) {
+        if (start.cursor !== undefined) this.#advance(start.cursor);
+        throw page.gap;
+      }
       messages.push(...page.messages);
-    }
+    } while (page.more);
     this.#advance(page.cursor);
     this.lastId = messages.at(-1)?.id ?? this.lastId;
     return messages.filter(({ id }) => !skipped.has(id));
@@ -55,7 +84,8 @@ export class ChatFeed {
     const { position, skipped } = this.#begin(start, { last: 0 });
     const activity = this.#routes.transport.activities.begin(signal);
     try {
-      return this.#poll(await this.#fetch(position, { signal: activity.signal }), skipped, activity);
+      const page = await this.#fetch(position, { signal: activity.signal });
+      return throwingGaps(this.#poll(page, skipped, activity));
     } catch (error) {
       activity.end();
       throw error;
@@ -66,11 +96,12 @@ export class ChatFeed {
    * @param {FeedPage} page
    * @param {Set<string>} skipped
    * @param {{ signal: AbortSignal, end(): void }} activity
-   * @returns {AsyncGenerator<API.ChatMessage<any>, void>}
+   * @returns {AsyncGenerator<API.ChatMessage<any> | EventsMissed, void>}
    */
   async *#poll(page, skipped, { signal, end }) {
     try {
       for (;;) {
+        if (page.gap) yield page.gap;
         const messages = page.messages.filter(({ id }) => !skipped.has(id));
         if (!messages.length) this.#advance(page.cursor);
         for (const message of messages) {
@@ -114,12 +145,23 @@ export class ChatFeed {
   async #fetch(position, options = {}) {
     /** @type {FeedPage} */
     const page = await this.#routes.send("GET", "/feed", undefined, { params: { ...position }, ...options });
-    if (!page.recovered && (position.cursor || position.last)) {
-      const gap = new EventsMissed(`messages of chat ${this.#routes.id} may be missing: they were deleted, or are too many`, []);
-      this.#routes.transport.settings.onError(gap);
-    }
     const messages = [];
     for (const message of page.messages) messages.push(await this.#blobs.resolveItem(message, ["content"], options.signal));
-    return { ...page, messages };
+    return { ...page, messages, gap: this.#newGap(position, page) };
+  }
+
+  /**
+   * Returns an error for a gap before a page, once. A reader without a cursor starts with the oldest stored message.
+   * @param {API.FeedStart} position
+   * @param {FeedPage} page
+   */
+  #newGap({ cursor, last }, page) {
+    if (page.recovered) return undefined;
+    const gap = new EventsMissed(`messages of chat ${this.#routes.id} may be missing: they were deleted, or are too many`, []);
+    if (last) this.#routes.transport.settings.onError(gap);
+    if (page.more) this.#knownGaps.add(page.cursor);
+    if (!cursor || this.#knownGaps.has(cursor)) return undefined;
+    this.#knownGaps.add(cursor);
+    return gap;
   }
 }

@@ -2,8 +2,9 @@ import { Agents } from "./agents.mjs";
 import { hasEnded } from "./attempt.mjs";
 import { Blobs, storeForTask } from "./blobs.mjs";
 import { Chat } from "./chat.mjs";
-import { ExecutionFailed, nullIfNotFound, refuseUnknownOptions } from "./errors.mjs";
+import { EventsMissed, ExecutionFailed, nullIfNotFound, refuseUnknownOptions } from "./errors.mjs";
 import { eventsIn, openStream } from "./event-stream.mjs";
+import { Inbox } from "./inbox.mjs";
 import { newId, platform } from "./platform.mjs";
 import { Signals } from "./signals.mjs";
 import { Transport, segment } from "./transport.mjs";
@@ -23,6 +24,13 @@ export class Client {
   #blobs;
   #signals;
   #agents;
+  #inbox;
+  #hasErrorHandler;
+  /**
+   * The first gap in a subscription that no `onError` has received.
+   * @type {unknown}
+   */
+  #unseenGap;
   /** @type {string | undefined} */
   #forTask;
 
@@ -44,12 +52,18 @@ export class Client {
     this.#blobs = new Blobs(this.#transport);
     this.#signals = new Signals(this.#transport, this.#blobs);
     this.#agents = new Agents(this.#transport);
+    this.#inbox = new Inbox(this.#transport, this.#blobs);
+    this.#hasErrorHandler = Boolean(options.onError);
   }
 
   /** @type {API.Client["close"]} */
   async close() {
     this.#agents.presence.release();
     this.#transport.activities.abortAll();
+    await this.#inbox.close();
+    const gap = this.#unseenGap;
+    this.#unseenGap = undefined;
+    if (gap) throw gap;
   }
 
   // Signals
@@ -261,6 +275,7 @@ export class Client {
     };
     /** @param {unknown} error */
     const resume = (error) => {
+      if (error instanceof EventsMissed && !this.#hasErrorHandler) this.#unseenGap ??= error;
       onError(error);
       consume().catch(resume);
     };
@@ -279,17 +294,13 @@ export class Client {
   }
 
   /** @type {API.Client["receive"]} */
-  async receive(options = {}) {
-    const { waitMs = 0, limit } = options;
-    const path = `/api/bus/mailbox/${segment(await this.#transport.agent())}/take`;
-    for (const wait_ms of polls(waitMs)) {
-      /** @type {import("./transport.mjs").SendOptions} */
-      const options = { params: { wait_ms, max: limit }, idempotent: false, ack: "local" };
-      /** @type {API.Message<any>[]} */
-      const messages = await this.#transport.post(path, undefined, options);
-      if (messages.length) return Promise.all(messages.map((message) => this.#blobs.resolveItem(message, ["content"])));
-    }
-    return [];
+  receive(options) {
+    return this.#inbox.receive(options);
+  }
+
+  /** @type {API.Client["acknowledge"]} */
+  acknowledge() {
+    return this.#inbox.acknowledge();
   }
 
   // Shared context

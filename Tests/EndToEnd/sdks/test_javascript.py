@@ -473,7 +473,7 @@ def test_only_safe_requests_are_retried(javascript):
         ]) {
           assert.equal(await count(reply, () => client.publish("a", "t")), idempotent, `${reply}`);
           assert.deepEqual([requests[0].headers["hypha-ack"], requests[0].headers.authorization], ["peer", "Bearer secret"]);
-          for (const call of [() => client.receive(), () => client.answer("t", "a"), () => client.request("POST", "/a")]) {
+          for (const call of [() => client.answer("t", "a"), () => client.request("POST", "/a")]) {
             assert.equal(await count(reply, call), other, `${reply} ${call}`);
           }
         }

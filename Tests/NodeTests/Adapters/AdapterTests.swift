@@ -151,8 +151,8 @@ struct AdapterTests {
         let stored = callTool("remember", ["key": "k", "value": [""], "space": ""])
         #expect(stored[0] == #"PUT /api/context/global/k {"value":[""]}"#)
         #expect(callTool("remember", ["key": "k", "value": .null])[0].contains("value: required"))
-        #expect(callTool("check_inbox", ["wait_s": "1.5"])[1] == "POST /api/bus/mailbox/mcp/take?max=1&wait_ms=1500 ")
-        #expect(callTool("check_inbox", .null)[1] == "POST /api/bus/mailbox/mcp/take?max=1&wait_ms=0 ")
+        #expect(callTool("check_inbox", ["wait_s": "1.5"])[1].hasSuffix(#""max":1,"wait_ms":1500}"#))
+        #expect(callTool("check_inbox", .null)[1].hasSuffix(#""max":1,"wait_ms":0}"#))
     }
 
     @Test("The input schema of an MCP tool lists its arguments with plain types")

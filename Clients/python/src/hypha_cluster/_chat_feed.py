@@ -11,7 +11,8 @@ from typing import Any
 from ._chat_address import ChatAddress
 from ._loading import Loader
 from ._streams import AsyncStream
-from ._transport import POLL, RESPONSE_TIMEOUT, logger
+from ._transport import POLL, RESPONSE_TIMEOUT
+from .errors import EventsMissed
 from .models import ChatMessage
 
 
@@ -39,6 +40,13 @@ class Position:
         return dataclasses.replace(self, cursor=cursor, rest=tuple(rest), last_id=first["id"])
 
 
+class _Gap(Exception):
+    """It counts as known only once it reaches the application, which a cancellation can prevent."""
+
+    def __init__(self, chat: str, cursor: str | None) -> None:
+        self.chat, self.cursor = chat, cursor
+
+
 class Feed:
     """Each reader works on a copy of `position`, and stores it when the application receives messages.
 
@@ -48,6 +56,8 @@ class Feed:
     def __init__(self, address: ChatAddress) -> None:
         self._address = address
         self.position = Position()
+        #: The cursors after which messages are missing, as the application already knows.
+        self._known_gaps: set[str | None] = {None}
 
     async def start(self, last: int | None, cursor: str | None, **options: Any) -> Position:
         """The position before the `last` messages, or at a `cursor`, or else the stored one."""
@@ -60,25 +70,34 @@ class Feed:
     async def next_page(self, position: Position, *, wait: float = 0, **options: Any) -> Position:
         params = {"cursor": position.next_cursor, "wait_ms": int(wait * 1000) or None}
         page = (await self._address.send("GET", "/feed", params=params, timeout=RESPONSE_TIMEOUT + wait, **options)).json()
-        if position.next_cursor and not page["recovered"]:
-            logger.warning(
-                "messages of chat %s may be missing, because retention has deleted unread events", self._address.id
-            )
+        if not page["recovered"]:
+            if position.next_cursor not in self._known_gaps:
+                raise _Gap(self._address.id, position.next_cursor)
+            if page["more"]:
+                self._known_gaps.add(page["cursor"])
         return position.with_page(page)
+
+    def reveal(self, gap: _Gap, start: Position) -> EventsMissed:
+        """Returns the error for the application. The next read begins at `start` again, and passes the gap."""
+        self._known_gaps.add(gap.cursor)
+        self.position = start
+        return EventsMissed(f"messages of chat {gap.chat} may be missing, because retention has deleted unread events")
 
     async def load(self, message: dict[str, Any]) -> ChatMessage:
         return ChatMessage.model_validate(await Loader(self._address.transport).resource(message))
 
     async def read(self, last: int | None, cursor: str | None) -> list[ChatMessage]:
-        position, messages = await self.start(last, cursor), []
-        if last is None:
-            position = dataclasses.replace(position, has_more=True)
+        start, messages = await self.start(last, cursor), []
+        position = dataclasses.replace(start, has_more=True) if last is None else start
         while position.rest or position.has_more:
             if position.rest:
                 messages.append(await self.load(position.rest[0]))
                 position = position.after_message()
             else:
-                position = await self.next_page(position)
+                try:
+                    position = await self.next_page(position)
+                except _Gap as gap:
+                    raise self.reveal(gap, start) from None
         self.position = position
         return messages
 
@@ -114,7 +133,10 @@ class MessageStream(AsyncStream[ChatMessage]):
             finally:
                 waiting.cancel()
             if not waiting.cancelled():
-                message, self._position = waiting.result()
+                try:
+                    message, self._position = waiting.result()
+                except _Gap as gap:
+                    raise self._feed.reveal(gap, await self._open()) from None
                 self._feed.position = self._position
                 return message
         raise StopAsyncIteration

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,6 +10,7 @@ from ._attempt import Attempt
 from ._chat_client import ChatClient
 from ._context_client import ContextClient
 from ._event_client import EventClient
+from ._loop import on_io_loop
 from ._mailbox_client import MailboxClient
 from ._schedule_client import ScheduleClient
 from ._signal_client import SignalClient
@@ -44,8 +46,28 @@ class AsyncClient(
     async def __aenter__(self) -> AsyncClient:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        await self._close(has_failed=kind is not None)
+
+    async def aclose(self) -> None:
+        """Ends the client's subscriptions and streams, and closes its connections, which ends the agent's presence.
+
+        It acknowledges the messages of `receive`, or returns them if an exception is being handled, as in a `finally`
+        block. It raises `EventsMissed` if a subscription has had a gap that nothing has reported.
+        """
+        await self._close(has_failed=sys.exc_info()[0] is not None)
+
+    async def _close(self, *, has_failed: bool) -> None:
+        try:
+            if settling := self._end_messages(has_failed=has_failed):
+                await on_io_loop(settling)
+        finally:
+            await super().aclose()
+            if self._attempt is None and (self._has_inbox or self._has_consumed):
+                await on_io_loop(self._transport.nodes.close())
+        if not has_failed:
+            for gaps in self._gaps:
+                gaps.raise_unreported()
 
     async def estimate_cost(self, /, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CallEstimate:
         """Estimates a Chat Completions call without making it. `fields` are its other fields, such as `max_tokens`."""

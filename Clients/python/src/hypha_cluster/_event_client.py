@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Literal
 
 from ._base_client import BaseClient
 from ._bulk import BulkPublisher
-from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
+from ._consumer import Consumer
+from ._events import AsyncEventStream, GapHandler, Gaps, Handler, Subscription, follow, runner
+from ._loop import on_io_loop, submit
 from ._new_event import NewEvent, event_body
 from ._transport import RESPONSE_TIMEOUT
 from ._values import Duration, milliseconds, present, seconds, segment
@@ -15,6 +18,9 @@ from .models import Event, QueueGroup
 
 
 class EventClient(BaseClient):
+    #: Whether a consumer has opened connections on the I/O loop.
+    _has_consumed = False
+
     async def publish(
         self, topic: str, type: str, data: Any = None, *, id: str | None = None, correlation_id: str | None = None
     ) -> Event:
@@ -66,11 +72,31 @@ class EventClient(BaseClient):
         return await self._open_events(Event, [present(topic=topic, types=types)], cursor)
 
     async def subscribe(
-        self, topic: str, handler: Handler, *, types: Sequence[str] | None = None, cursor: str = ""
+        self,
+        topic: str,
+        handler: Handler,
+        *,
+        types: Sequence[str] | None = None,
+        cursor: str = "",
+        on_gap: GapHandler | None = None,
     ) -> Subscription:
-        """Like `events`, but calls a handler for one event after another, in the background."""
+        """Like `events`, but calls a handler for one event after another, in the background.
+
+        `on_gap` is called like a handler, with an `EventsMissed`. Without it, closing the client raises that error.
+        """
         stream = await self.events(topic, types=types, cursor=cursor)
-        return Subscription(follow(stream, runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+        gaps = self._gaps_for(on_gap)
+        return Subscription(
+            follow(stream, runner(handler, isolated=self._isolates_handlers), gaps), self._subscriptions, gaps
+        )
+
+    @functools.cached_property
+    def _gaps(self) -> list[Gaps]:
+        """Those that the application has not learnt of."""
+        return []
+
+    def _gaps_for(self, on_gap: GapHandler | None) -> Gaps:
+        return Gaps(None if on_gap is None else runner(on_gap, isolated=self._isolates_handlers), self._gaps)
 
     async def history(self, topic: str) -> AsyncIterator[Event]:
         """Yields the stored events on a topic or pattern, newest first."""
@@ -88,24 +114,43 @@ class EventClient(BaseClient):
         concurrency: int = 1,
         ack_deadline: Duration | None = None,
         max_attempts: int | None = None,
-        retry_delay: Duration = 1,
+        retry_delay: Duration | None = None,
         sharing: Literal["nearest", "even", "related"] | None = None,
         when_full: Literal["refuse", "drop"] | None = None,
+        on_gap: GapHandler | None = None,
     ) -> Subscription:
         """Joins a queue group, which gives each event to one of its consumers.
 
-        An event is acknowledged when the handler returns. It is delivered again `retry_delay` after an exception, or
-        when `ack_deadline` (30 seconds) has passed. After `max_attempts` (5) it becomes a dead letter.
+        An event is acknowledged when the handler returns, however long that takes. It is delivered again if the process
+        ends or is silent for `ack_deadline` (30 seconds), and `retry_delay` after an exception. By default that delay
+        doubles from a second to a minute. After `max_attempts` (20), the event becomes a dead letter.
 
         A full backlog refuses publishers if the group's creator may publish on the topic. Otherwise it drops its
-        oldest events, and a warning is logged. Pass `when_full="refuse"` to get an error in that case.
+        oldest events, which is a gap as in `subscribe`. Pass `when_full="refuse"` to get an error in that case, or
+        `"drop"` to accept gaps.
         """
         command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
         options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
         options |= present(when_full=when_full)
-        consumer = Consumer(self._transport, command | options, milliseconds(retry_delay))
-        await consumer.join()
-        return Subscription(consumer.run(runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+        gaps, handle = self._gaps_for(on_gap), runner(handler, isolated=self._isolates_handlers)
+        accepts_gaps = when_full == "drop" and on_gap is None
+        consumer = Consumer(
+            self._transport, command | options, milliseconds(retry_delay), handle, None if accepts_gaps else gaps
+        )
+        self._has_consumed = True
+        try:
+            await on_io_loop(consumer.join())
+        except BaseException:
+            submit(consumer.aclose())
+            raise
+
+        async def run() -> None:
+            try:
+                await on_io_loop(consumer.run())
+            finally:
+                submit(consumer.aclose())
+
+        return Subscription(run(), self._subscriptions, gaps)
 
     async def queue_group(self, name: str) -> QueueGroup:
         """Returns the status of a queue group."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, cast
@@ -15,17 +14,19 @@ from ._loading import Loader
 from ._loop import call_soon
 from ._streams import AsyncStream, Stream
 from ._transport import Session, Transport, logger
-from ._values import present, references, segment
-from .errors import APIError, ClusterUnreachable, EventsMissed, NotFound, Unauthenticated
+from ._values import references
+from .errors import APIError, ClusterUnreachable, EventsMissed, Unauthenticated
 from .models import Event, SignalEvent
 
 E = TypeVar("E", bound=Event | SignalEvent, default=Event)
+T = TypeVar("T", Event, EventsMissed)
 
 #: A plain function runs in a thread, and an async function on the client's event loop.
 Handler = Callable[[Event], object]
+GapHandler = Callable[[EventsMissed], object]
 
 
-async def _load(transport: Transport, event: dict[str, Any]) -> Any:
+async def load_event(transport: Transport, event: dict[str, Any]) -> Any:
     """Like a subscription's connection, this waits for as long as the cluster is unavailable."""
     while True:
         try:
@@ -82,7 +83,7 @@ class AsyncEventStream(AsyncStream[E]):
         cursor = message.get("cursor") or self.cursor
         event = message["data"] | {"cursor": cursor, "attempt": None} if message["type"] == "event" else None
         if event and references(event):
-            self._loading = asyncio.ensure_future(_load(self._transport, event))
+            self._loading = asyncio.ensure_future(load_event(self._transport, event))
             return None
         self.cursor = cursor
         if message["type"] == "resumed" and not message["recovered"]:
@@ -108,10 +109,35 @@ class EventStream(Stream[E]):
         return self._stream.cursor
 
 
-class Subscription:
-    """Calls a handler for events until it is closed. An exception in the handler is logged, and does not end it."""
+class Gaps:
+    """Passes the gaps of a subscription to `on_gap`. If there is none or it fails, the first gap is raised at the end."""
 
-    def __init__(self, work: Coroutine[Any, Any, None], subscriptions: set[Subscription]) -> None:
+    def __init__(self, on_gap: Callable[[EventsMissed], Awaitable[bool]] | None, unreported: list[Gaps]) -> None:
+        self._on_gap, self._unreported = on_gap, unreported
+        self._first: EventsMissed | None = None
+
+    async def report(self, gap: EventsMissed) -> None:
+        if self._on_gap is None or not await self._on_gap(gap):
+            logger.error("%s", gap)
+            if self._first is None:
+                self._first = gap
+                self._unreported.append(self)
+
+    def raise_unreported(self) -> None:
+        gap, self._first = self._first, None
+        if gap is not None:
+            self._unreported.remove(self)
+            raise gap
+
+
+class Subscription:
+    """Calls a handler for events until it is closed. An exception in the handler is logged, and does not end it.
+
+    If events were missed and there is no `on_gap`, the end of its `with` block raises `EventsMissed`.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, None], subscriptions: set[Subscription], gaps: Gaps) -> None:
+        self._gaps = gaps
         #: The error that has ended the subscription, such as the revocation of its token.
         self.error: BaseException | None = None
         self._task = asyncio.ensure_future(work)
@@ -132,18 +158,20 @@ class Subscription:
     def __enter__(self) -> Subscription:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.close()
+        if kind is None:
+            self._gaps.raise_unreported()
 
 
-def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[bool]]:
+def runner(handler: Callable[[T], object], *, isolated: bool) -> Callable[[T], Coroutine[Any, Any, bool]]:
     """Wraps a handler so that it returns whether it has succeeded. With `isolated`, it never runs on the caller's loop."""
 
-    def in_thread(event: Event) -> object:
+    def in_thread(event: T) -> object:
         result = handler(event)
         return asyncio.run(result) if isolated and inspect.iscoroutine(result) else result
 
-    async def invoke(event: Event) -> None:
+    async def invoke(event: T) -> None:
         # A handler is not part of the work that has subscribed it.
         _tracing.inherited.set(None)
         is_inline = inspect.iscoroutinefunction(handler) and not isolated
@@ -154,7 +182,7 @@ def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[b
         except SystemExit as error:
             raise RuntimeError("a handler must not exit") from error
 
-    async def run(event: Event) -> bool:
+    async def run(event: T) -> bool:
         # In a task of its own, a handler's CancelledError differs from the end of the subscription.
         job = asyncio.ensure_future(invoke(event))
         try:
@@ -162,76 +190,17 @@ def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[b
         finally:
             job.cancel()
         if error := (asyncio.CancelledError() if job.cancelled() else job.exception()):
-            logger.error("the handler has failed for event %s on %s", event.id, event.topic, exc_info=error)
+            subject = f"event {event.id} on {event.topic}" if isinstance(event, Event) else "a gap"
+            logger.error("the handler has failed for %s", subject, exc_info=error)
         return error is None
 
     return run
 
 
-async def follow(stream: AsyncEventStream, handle: Callable[[Event], Awaitable[bool]]) -> None:
+async def follow(stream: AsyncEventStream, handle: Callable[[Event], Awaitable[bool]], gaps: Gaps) -> None:
     async with stream:
         while True:
             try:
                 await handle(await anext(stream))
-            except EventsMissed as error:
-                logger.error("%s", error)
-
-
-class Consumer:
-    """A member of a queue group. It acknowledges an event when its handler returns."""
-
-    def __init__(self, transport: Transport, command: dict[str, Any], retry_ms: int | None) -> None:
-        self._transport, self._command, self._retry_ms = transport, command, retry_ms
-        self.session = Session(transport, self._handshake)
-
-    async def _handshake(self) -> list[dict[str, Any]]:
-        return [{"type": "unsubscribe"}, self._command]
-
-    async def join(self) -> None:
-        reply = await self.session.open()
-        if reply.get("when_full") == "drop" and "when_full" not in self._command:
-            logger.warning(
-                "the queue group %s drops its oldest events when its backlog is full; pass when_full='drop' to accept "
-                "that, or ask an operator to make it refuse publishers",
-                reply["group"],
-            )
-
-    async def run(self, handle: Callable[[Event], Awaitable[bool]]) -> None:
-        # After a missed deadline or a reconnection, the node sends further events while handlers still run.
-        slots = asyncio.Semaphore(self._command["max_in_flight"])
-        running: set[str] = set()
-        jobs: set[asyncio.Task[None]] = set()
-
-        async def process(fields: dict[str, Any]) -> None:
-            try:
-                event = Event.model_validate(await _load(self._transport, fields))
-                has_succeeded = await handle(event)
-            except Unauthenticated:
-                return  # The session ends with the same error, and another consumer gets the event.
-            finally:
-                # The next delivery can arrive before the response to a nack.
-                running.remove(fields["id"])
-                slots.release()
-            await self._settle(event, has_succeeded)
-
-        try:
-            while (message := await self.session.receive())["type"] != "left":
-                if message["type"] != "event" or message["data"]["id"] in running:
-                    continue
-                fields = message["data"] | {"cursor": None, "attempt": message["attempt"]}
-                await slots.acquire()
-                running.add(fields["id"])
-                jobs.add(job := asyncio.ensure_future(process(fields)))
-                job.add_done_callback(jobs.discard)
-            raise NotFound(f"the queue group {self._command['group']} was deleted")
-        finally:
-            for job in jobs:
-                job.cancel()
-            await self.session.aclose()
-
-    async def _settle(self, event: Event, has_succeeded: bool) -> None:
-        body = present(id=event.id, delay_ms=None if has_succeeded else self._retry_ms)
-        path = f"/api/groups/{segment(self._command['group'])}/{'ack' if has_succeeded else 'nack'}"
-        # Without a response, the event is delivered again after its deadline.
-        with contextlib.suppress(APIError, ClusterUnreachable):
-            await self._transport.json("POST", path, body)
+            except EventsMissed as gap:
+                await gaps.report(gap)

@@ -13,11 +13,11 @@ from typing import Any
 from . import _tracing
 from ._attempt import Attempt
 from ._definition import Definition, innermost
-from ._durable.interface import Ending, Entry, Evicted, Settings
+from ._durable.interface import Completed, Ending, Entry, Evicted, Restarted, Settings
 from ._durable.results import deterministic
 from ._durable.run import RunFactory
 from ._journal import RemoteJournal
-from ._loop import call_soon
+from ._loop import call_soon, submit
 from ._task import AsyncTask, Task, current
 from ._values import OMIT_UNSET
 from .errors import NonRetryableError, TaskCancelled
@@ -91,14 +91,17 @@ class Invocation:
         return task
 
     def _finish(self, ending: Ending) -> None:
-        if self._given_task is not None:
-            self._given_task._end_streams()
+        has_failed = not isinstance(ending, Completed | Restarted)
+        settling = self._given_task._end_client(has_failed=has_failed) if self._given_task else None
 
         def publish() -> None:
             self.ending.set_result(ending)
             self.attempt.changed.set()
 
-        call_soon(self.ending.get_loop(), publish)
+        if settling is None:
+            call_soon(self.ending.get_loop(), publish)
+        else:
+            submit(settling).add_done_callback(lambda _: call_soon(self.ending.get_loop(), publish))
 
     def _start_task(self) -> None:
         self._task = asyncio.ensure_future(self._run_task())

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+import functools
+from collections.abc import Coroutine
+from typing import Any, cast
 
-from ._base_client import BaseClient, polls
-from ._loading import Loader
-from ._packing import MAX_VALUE_BYTES
-from ._transport import POLL, RESPONSE_TIMEOUT
-from ._values import Duration, present, random_id, segment
+from ._base_client import BaseClient
+from ._inbox import Inbox, current_caller
+from ._loop import on_io_loop
+from ._values import Duration, present, random_id
 from .models import Message
 
 
@@ -29,36 +30,38 @@ class MailboxClient(BaseClient):
         return Message.model_validate(await self._transport.json("POST", "/api/bus/messages", message))
 
     async def receive(self, *, wait: Duration = 0, limit: int | None = None) -> list[Message]:
-        """Takes messages from the agent's mailbox, and waits for the first one if it is empty.
+        """Acknowledges the caller's previous messages, and returns the next ones. It waits if the mailbox is empty.
 
-        If the node fails meanwhile, this raises `ClusterUnreachable`. Taken messages are then in /api/bus/history.
-        If their large values cannot be loaded now, it raises too, and the next call returns these messages.
+        Closing the client without an exception acknowledges them too. Until then they are leased, however long that
+        takes. They are offered again if their thread or asyncio task fails or is cancelled, or if the process ends.
+
+        Raises `EventsMissed` once if the mailbox has dropped messages.
         """
-        path = f"/api/bus/mailbox/{segment(await self._name())}/take"
-        for wait_ms in polls(wait):
-            if self._transport.taken_messages:
-                break
-            response = await self._transport.send(
-                "POST",
-                path,
-                params={"wait_ms": wait_ms, "max": limit},
-                idempotent=False,
-                headers={"Hypha-Ack": "local"},
-                timeout=POLL + RESPONSE_TIMEOUT,
-            )
-            self._transport.taken_messages.extend(response.json())
-        return await self._load_taken_messages(limit)
-
-    async def _load_taken_messages(self, limit: int | None) -> list[Message]:
-        """Returns as many as fit into the memory for one value, and at least one if there is any."""
-        waiting, taken, messages, size = self._transport.taken_messages, [], list[Message](), 0
+        batch = self._inbox.begin(current_caller())
         try:
-            while waiting and len(messages) != limit and size < MAX_VALUE_BYTES:
-                taken.append(waiting.popleft())
-                loader = Loader(self._transport)
-                messages.append(Message.model_validate(await loader.resource(taken[-1])))
-                size += loader.used_bytes
+            await on_io_loop(self._inbox.fill(batch, await self._name(), wait, limit))
         except BaseException:
-            waiting.extendleft(reversed(taken))
+            self._inbox.abandon(batch)
             raise
-        return messages
+        return self._inbox.hand_over(batch)
+
+    async def acknowledge(self) -> None:
+        """Marks the messages that the caller has received as done, without receiving more."""
+        self._inbox.finish(current_caller())
+        await on_io_loop(self._inbox.settle())
+
+    @functools.cached_property
+    def _inbox(self) -> Inbox:
+        # Threads that get here at the same time must share one.
+        return cast(Inbox, vars(self).setdefault("_inbox", Inbox(self._transport)))
+
+    @property
+    def _has_inbox(self) -> bool:
+        return "_inbox" in vars(self)
+
+    def _end_messages(self, *, has_failed: bool) -> Coroutine[Any, Any, None] | None:
+        """Returns the work for the I/O loop that acknowledges or returns all messages, if there are any."""
+        if not self._has_inbox or self._inbox.is_empty:
+            return None
+        self._inbox.end(has_failed=has_failed)
+        return self._inbox.try_to_settle()

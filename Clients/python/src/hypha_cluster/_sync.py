@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import sys
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
@@ -16,7 +18,7 @@ from ._loop import block, iterate
 from ._new_event import NewEvent
 from ._streams import Stream
 from ._values import Duration
-from .models import Event, Signal, SignalEvent
+from .models import Event, Message, Signal, SignalEvent
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -63,13 +65,35 @@ class Client:
         client._async._transport, client._async._attempt = attempt.transport, attempt
         return client
 
-    close = _blocking(AsyncClient.aclose)
+    def close(self) -> None:
+        """See `AsyncClient.aclose`."""
+        block(self._async._close(has_failed=sys.exc_info()[0] is not None))
 
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        block(self._async._close(has_failed=kind is not None))
+
+    def receive(self, *, wait: Duration = 0, limit: int | None = None) -> list[Message]:
+        """See `AsyncClient.receive`."""
+        inbox = self._async._inbox
+        batch = inbox.begin(threading.current_thread())
+
+        async def fill() -> None:
+            await inbox.fill(batch, await self._async._name(), wait, limit)
+
+        try:
+            block(fill())
+        except BaseException:
+            inbox.abandon(batch)
+            raise
+        return inbox.hand_over(batch)
+
+    def acknowledge(self) -> None:
+        """See `AsyncClient.acknowledge`."""
+        self._async._inbox.finish(threading.current_thread())
+        block(self._async._inbox.settle())
 
     def file(self, reference: File | Mapping[str, Any] | str) -> File:
         """See `AsyncClient.file`."""
@@ -153,7 +177,6 @@ class Client:
     prompt_agents = _iterating(AsyncClient.prompt_agents)
     delete_prompt_agent = _blocking(AsyncClient.delete_prompt_agent)
     send = _blocking(AsyncClient.send)
-    receive = _blocking(AsyncClient.receive)
     estimate_cost = _blocking(AsyncClient.estimate_cost)
     chats = _iterating(AsyncClient.chats)
     open_vote = _blocking(AsyncClient.open_vote)

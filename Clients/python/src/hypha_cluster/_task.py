@@ -162,10 +162,13 @@ class BaseTask:
                 return
         self._attempt.usage.append(present(model=model, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens))
 
-    def _end_streams(self) -> None:
-        """Ends the subscriptions and streams of `client`, whose connections would outlive the task."""
-        if (client := vars(self).get("client")) is not None:
-            (client._async if isinstance(client, Client) else client)._end_streams()
+    def _end_client(self, *, has_failed: bool) -> Coroutine[Any, Any, None] | None:
+        """Ends the streams of `client`, which would outlive the task. Returns the work that settles its messages."""
+        if (given := vars(self).get("client")) is None:
+            return None
+        client: AsyncClient = given._async if isinstance(given, Client) else given
+        client._end_streams()
+        return client._end_messages(has_failed=has_failed)
 
     def _model_key(self, token: str | None) -> str:
         """The API key with which model calls count toward this attempt."""

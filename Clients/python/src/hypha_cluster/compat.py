@@ -170,6 +170,8 @@ class BaseAgent:
 
     def get_messages(self, max_messages: int | None = None) -> list[Message]:
         messages = self.client.receive(limit=max_messages)
+        # In the specification, getting a message removes it.
+        self.client.acknowledge()
         returned = self._returned & {message.id for message in messages}
         self._returned -= returned
         return [message for message in messages if message.id not in returned]

@@ -57,7 +57,7 @@ extension MCP.Client {
     }
 
     /// Like `ask`, and replaces the moved values in the response by their contents.
-    private func askResolving(_ request: APIRequest, then: @escaping @Sendable (JSONValue) -> ExchangeStep)
+    func askResolving(_ request: APIRequest, then: @escaping @Sendable (JSONValue) -> ExchangeStep)
         -> ExchangeStep
     {
         ask(request) { .resolve($0.body, then: then) }
@@ -359,47 +359,9 @@ extension MCP.Client {
         return ask(.post("/api/bus/messages", body)) { succeed("Sent.", SentMessage(id: $0.body["id"]?.plain ?? "")) }
     }
 
-    private static func text(of message: JSONValue) -> String {
+    static func text(of message: JSONValue) -> String {
         let content = message["content"] ?? .null
         return content.removing("text") == nil ? content["text"]?.string ?? content.plain : content.plain
-    }
-
-    /// Takes only as many messages as fit into one result. The others stay in the mailbox.
-    private func checkInbox(_ arguments: CheckInbox) -> ExchangeStep {
-        askResolving(.get("/api/bus/peek?agent_id=\(agent)&limit=100")) { waiting in
-            let sizes = (waiting.elements ?? []).map { message in
-                Self.text(of: message).utf8.count + (message["sender"]?.plain.utf8.count ?? 0) + 40
-            }
-            return askResolving(
-                .post("/api/bus/mailbox/\(agent)/take?max=\(sizes.fittingCount)&wait_ms=\(arguments.waitMs)")
-            ) { taken in
-                .ask([.get("/api/agents/\(agent)/unread"), .get("/api/bus/count?agent_id=\(agent)")]) {
-                    show(taken, $0[0].body, $0[1].body)
-                }
-            }
-        }
-    }
-
-    private func show(_ taken: JSONValue, _ unread: JSONValue, _ waiting: JSONValue) -> ExchangeStep {
-        // A large message may have arrived between the peek and the take.
-        var remainingBytes = Excerpt.maximumBytes
-        let messages = (taken.elements ?? []).map { message in
-            let content = Excerpt(
-                Self.text(of: message), of: .message, message["stamp"]?.plain ?? "", atMost: remainingBytes)
-            remainingBytes -= content.text.utf8.count
-            return Inbox.Message(
-                sender: message["sender"]?.plain ?? "", type: message["message_type"]?.plain ?? "", content: content)
-        }
-        let chats = (unread["chats"]?.elements ?? []).filter { $0["unread"]?.wholeNumber ?? 0 > 0 }.prefix(20)
-        let inbox = Inbox(
-            messages: messages, remaining: waiting["count"]?.wholeNumber ?? 0,
-            unreadChats: chats.map { $0["chat_id"]?.plain ?? "" })
-        var lines = messages.map { "\($0.sender) (\($0.type)): \($0.content.shown)" }
-        if inbox.remaining > 0 { lines.append("\(inbox.remaining) more messages are waiting. Call check_inbox again.") }
-        lines += zip(chats, inbox.unreadChats).map {
-            "\($0["unread"]?.plain ?? "") new messages in chat \"\($1)\". Call chat_read."
-        }
-        return succeed(lines.isEmpty ? "Nothing new." : lines.joined(separator: "\n"), inbox)
     }
 
     // MARK: - Long texts

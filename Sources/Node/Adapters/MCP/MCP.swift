@@ -37,9 +37,9 @@ package struct MCP: Service, ~Copyable {
         ) { call, _ in begin(call) },
         ExchangeRoute(
             Operation(
-                .delete, "/mcp", "End a session; nodes store none", tag: tag, audit: .exempt(.readOnly),
-                output: NoContent.self)
-        ) { _, _ in Exchange(nil, .end(nil, status: 204)) },
+                .delete, "/mcp", "End a session, and acknowledge its direct messages", tag: tag,
+                audit: .exempt(.readOnly), output: NoContent.self), headers: ["mcp-session-id"]
+        ) { call, _ in endSession(call) },
     ]
 
     package static let tag = Tag("Other protocols", label: "mcp", readsAgentQuery: true)
@@ -54,9 +54,11 @@ package struct MCP: Service, ~Copyable {
         let named = call.headers["mcp-protocol-version"]
         let isModern = meta?[prefix + "protocolVersion"] != nil || named.map { $0 >= modern } ?? false
         if isModern, let refusal = check(request, meta, call.headers) { return Exchange(nil, refusal) }
-        guard request.id != nil else { return Exchange(nil, .end(nil, status: 202)) }
+        let cancelled = request.method == "notifications/cancelled" ? request.params["requestId"] : nil
+        guard request.id != nil || cancelled != nil else { return Exchange(nil, .end(nil, status: 202)) }
 
         var client = Client(request: request, isModern: isModern, version: call.version, atMs: call.atMs)
+        client.session = call.headers["mcp-session-id"]
         let capabilities = meta?[prefix + "clientCapabilities"]
         client.hasTasks = capabilities?["extensions"]?[tasksExtension] != nil
         client.keepFinishedMs = call.keepFinishedMs
@@ -66,16 +68,39 @@ package struct MCP: Service, ~Copyable {
         client.traceparent = meta?["traceparent"]?.string ?? call.headers["traceparent"]
         // A client with a handshake sends its name only once, so the name is encoded in its session id.
         let info = isModern ? meta?[prefix + "clientInfo"] : request.params["clientInfo"]
-        let session = call.headers["mcp-session-id"].flatMap {
-            $0.hasPrefix("agent-") ? String(base64: $0.dropFirst(6)) : nil
-        }
-        let name = call.agent ?? session ?? info?["name"]?.string.flatMap { $0.isEmpty ? nil : String($0.prefix(128)) }
-        client.issuesSession = call.agent == nil && !call.isAuthenticated
+        let name = agent(of: call) ?? info?["name"]?.string.flatMap { $0.isEmpty ? nil : String($0.prefix(128)) }
+        client.namesAgentInSession = call.agent == nil && !call.isAuthenticated
         let known = client
-        return call.begin(as: name ?? "mcp", refuse: { known.refuse(-32_603, $0) }) { agent in
+        var exchange = call.begin(as: name ?? "mcp", refuse: { known.refuse(-32_603, $0) }) { agent in
             var client = known
             client.agent = agent
-            return client.answer()
+            return cancelled.map { client.mailbox.returnMessages(of: $0, then: .end(nil, status: 202)) }
+                ?? client.answer()
+        }
+        func callName(_ id: JSONValue?) -> String { "\(call.agent ?? "") \(known.session ?? "") \(id?.plain ?? "")" }
+        exchange.cancels = cancelled.map(callName)
+        if request.method == "tools/call", takingTools.contains(request.params["name"]?.string ?? "") {
+            exchange.cancellation = (callName(request.id), RemoteCall.error(request.id, -32_800, "Request cancelled"))
+        }
+        return exchange
+    }
+
+    /// The tools that must stop waiting when they are cancelled, because nobody would receive what they take.
+    private static let takingTools = ["take_task", "check_inbox", "chat_read"]
+
+    /// The agent that a request or its session names.
+    private static func agent(of call: AdapterCall) -> String? {
+        let session = call.headers["mcp-session-id"] ?? ""
+        return call.agent
+            ?? (session.hasPrefix("agent-") ? String(base64: session.dropFirst(6).prefix { $0 != "." }) : nil)
+    }
+
+    /// Handles `DELETE /mcp`.
+    private static func endSession(_ call: AdapterCall) -> Exchange {
+        let done = ExchangeStep.end(nil, status: 204)
+        guard let session = call.headers["mcp-session-id"] else { return Exchange(nil, done) }
+        return call.begin(as: agent(of: call) ?? "mcp", refuse: { _ in done }) { agent in
+            Mailbox(agent: agent, session: session).acknowledge(then: done)
         }
     }
 
@@ -139,7 +164,10 @@ extension MCP {
         var uniqueID = ""
         /// The caller's W3C trace context, from `_meta` or else from the header. The routes that keep it validate it.
         var traceparent: String?
-        var issuesSession = false
+        /// The header `Mcp-Session-Id`.
+        var session: String?
+        /// Whether later requests would not tell the agent's name without the session id.
+        var namesAgentInSession = false
 
         var traceID: String? { traceparent?.split(separator: "-").dropFirst().first.map(String.init) }
 
@@ -189,7 +217,7 @@ extension MCP {
                         "supportedVersions": [.string(MCP.modern)], "capabilities": capabilities,
                         "instructions": .string(MCP.instructions), "_meta": [prefix + "serverInfo": server],
                     ], isCacheable: true)
-            case "ping" where !isModern: return result([:])
+            case "ping" where !isModern: return mailbox.renew(then: result([:]))
             case "tools/list": return result(["tools": MCP.tools], isCacheable: true)
             case "tools/call": return callTool()
             case "resources/list": return result(["resources": MCP.resources], isCacheable: true)
@@ -223,8 +251,8 @@ extension MCP {
                 "protocolVersion": .string(chosen), "capabilities": capabilities, "serverInfo": server,
                 "instructions": .string(MCP.instructions),
             ])
-            let session = issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil
-            return .end(ExchangeStep.Ending(body: body, headers: session.map { [("Mcp-Session-Id", $0)] } ?? []))
+            let name = namesAgentInSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : "client"
+            return .end(ExchangeStep.Ending(body: body, headers: [("Mcp-Session-Id", "\(name).\(uniqueID)")]))
         }
 
         /// Sends a progress notification, which also resets the timeout of many clients.

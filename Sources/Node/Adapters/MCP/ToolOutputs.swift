@@ -163,11 +163,12 @@ struct Inbox: ToolOutput {
         ]
     }
 
-    let messages: [Message], remaining: Int, unreadChats: [String]
+    let messages: [Message], remaining: Int, dropped: Int, unreadChats: [String]
 
     static let fields: [JSONField<Self>] = [
         .computed("messages", \.messages, .list(of: .record)),
         .computed("remaining", \.remaining, .count, "The number of messages that are still in the mailbox."),
+        .computed("dropped", \.dropped, .count).omitting(json: "0"),
         .computed("unread_chats", \.unreadChats, .list(of: .text)),
     ]
 }

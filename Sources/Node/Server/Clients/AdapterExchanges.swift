@@ -25,6 +25,7 @@ final class AdapterExchanges: LoopObserver {
         var open: Set<RequestID> = []
         var answers: [APIResponse?] = []
         var next: ExchangeStep?
+        var cancellation: (name: String, response: JSONValue)?
 
         var isStream = false
         /// The size of the request that began the exchange. It counts as input of `socket` until the exchange ends.
@@ -99,10 +100,20 @@ final class AdapterExchanges: LoopObserver {
         ack: AckLevel
     ) {
         let new = Running(connection, Credential(exchange.agent.map { Name($0) }, identity), Client(clock))
-        (new.ack, new.bytes) = (ack, bytes)
+        (new.ack, new.bytes, new.cancellation) = (ack, bytes, exchange.cancellation)
+        if let name = exchange.cancels { cancel(name, of: identity) }
         side.server.retainInput(bytes, for: connection)
         running[connection] = new
         go(on: new, exchange.first.guarded)
+    }
+
+    /// Ends a caller's exchanges as if their clients had gone, so that their requests take nothing.
+    private func cancel(_ name: String, of identity: Credential.Identity) {
+        for exchange in running.values where exchange.credential.identity == identity {
+            guard let cancellation = exchange.cancellation, cancellation.name == name else { continue }
+            end(exchange.connection)
+            finish(exchange, ExchangeStep.Ending(body: cancellation.response))
+        }
     }
 
     /// Begins an exchange that runs for as long as a client's stream is open.

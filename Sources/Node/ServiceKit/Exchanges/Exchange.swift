@@ -197,6 +197,10 @@ package struct Exchange: Sendable {
     /// This keeps the client's requests in the order in which it sent them.
     package let isInOrder: Bool
     package let first: ExchangeStep
+    /// The name by which the same caller can cancel this exchange at this node, and the response that it then gets.
+    package var cancellation: (name: String, response: JSONValue)?
+    /// The name of the exchanges that this one cancels before it begins.
+    package var cancels: String?
 
     package init(_ agent: String?, isInOrder: Bool = false, _ first: ExchangeStep) {
         (self.agent, self.isInOrder, self.first) = (agent, isInOrder, first)

@@ -115,6 +115,11 @@ package struct Response<Body: JSONRepresentable> {
         for keys: WaitKey..., ms: Int, else timeout: @escaping @autoclosure () throws -> Self
     ) -> Self { Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms) { try timeout().outcome })) }
 
+    /// The same, but the handler also runs again at `retryAt`.
+    package static func wait(
+        for keys: [WaitKey], ms: Int, retryAt: Instant?, else timeout: @escaping @autoclosure () throws -> Self
+    ) -> Self { Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms, retryAt: retryAt) { try timeout().outcome })) }
+
     /// A wait for a handler that must not run twice, because it has written something or keeps state between runs. The
     /// core calls `next` instead, when a key changes and at `retryAt`. Unless `isLongPoll`, the wait continues if the
     /// client closes its sending side.

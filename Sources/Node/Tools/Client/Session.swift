@@ -91,6 +91,9 @@ package actor Session {
     /// Sends a message if the session is connected. A failure is ignored here, because `next` notices it too.
     package func send(_ message: JSONValue) async { try? await socket?.send(message) }
 
+    /// Like `send`, for a message whose error would otherwise count as a refusal of the opening message.
+    func sendIfConfirmed(_ message: JSONValue) async { if isConfirmed { await send(message) } }
+
     private func connect() async throws -> WebSocket {
         residence = nil
         // Its requests may move the client to a node that has a peer.

@@ -27,7 +27,7 @@ package enum Commands {
     package static let events: [any Command.Type] = [
         EventPublishCommand.self, EventListCommand.self, EventShowCommand.self, EventFollowCommand.self,
         GroupListCommand.self, GroupShowCommand.self, GroupDeleteCommand.self, MessageSendCommand.self,
-        MessageListCommand.self,
+        MessageReceiveCommand.self, MessageListCommand.self,
     ]
     package static let sharedData: [any Command.Type] = [
         ContextListCommand.self, ContextGetCommand.self, ContextSetCommand.self, ContextDeleteCommand.self,

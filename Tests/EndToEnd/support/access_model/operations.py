@@ -292,6 +292,7 @@ WS_COMMANDS: dict[str, Callable[[Inputs], dict]] = {
     "unsubscribe": lambda draw: {},
     "ack": lambda draw: {"group": draw.name(), "id": draw.event_id()},
     "nack": lambda draw: {"group": draw.name(), "id": draw.event_id()},
+    "renew": lambda draw: {"group": draw.name(), "ids": [draw.event_id()]},
     "send": lambda draw: {"message": direct_message(draw)},
     "take": lambda draw: {"max": 2},
     "identify": lambda draw: {"agent_id": draw.agent()},

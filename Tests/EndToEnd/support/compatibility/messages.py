@@ -53,6 +53,7 @@ CONVERSATION = [
     command("unsubscribe", "unsubscribed"),
     command("subscribe", "subscribed", group="crew", filter={"topic": "jobs"}, ack_deadline_ms=60_000, max_in_flight=2, max_attempts=5),
     command("publish", "published", "event", event=event("jobs", id=JOB)),
+    command("renew", "extended", group="crew", ids=[JOB]),
     command("nack", "nacked", "event", group="crew", id=JOB, delay_ms=1),
     command("ack", "acked", group="crew", ids=[JOB, OTHER]),
     command("unsubscribe", "unsubscribed", group="crew"),

@@ -75,6 +75,21 @@ struct GroupDeciderTests {
         #expect(it.decider.joined(ada).open.map(\.sequence) == [1, 3, 4, 5, 6])
     }
 
+    @Test("starts a deadline again only for the current attempt, and only at its consumer's request")
+    func renewal() {
+        var it = Deciding(ada, present: [ada, bob])
+        it.feed(.joined(seat(bob, 1), limit: 3))
+        _ = it.find(1...3)
+        it.now = it.now.advanced(milliseconds: 900)
+        it.feed(
+            .received(.renew(entry(1), attempt: 1), from: bob), .received(.renew(entry(2), attempt: 2), from: bob),
+            .received(.renew(entry(3), attempt: 1), from: ada))
+        it.now = it.now.advanced(milliseconds: 900)
+        #expect(it.assigned(it.feed(.tick)) == ["2@2 to bob/1", "3@2 to bob/1"])
+        it.now = it.now.advanced(milliseconds: 100)
+        #expect(it.assigned(it.feed(.tick)) == ["1@2 to bob/1"])
+    }
+
     @Test("does not count a bounce as an attempt, and skips that consumer until it has capacity")
     func bounce() {
         var it = Deciding(ada, present: [ada, bob])
@@ -296,7 +311,7 @@ struct GroupDeciderTests {
             .assign(key, attempt: 5_001, SessionID(.max), deadlineMs: 86_400_000), .free(SessionID(3), room: 16),
             .reject(key, attempt: 1, SessionID(1), isGone: true), .ack(entry(1)),
             .nack(key, attempt: 0, delayMs: 0), .revoke(key, attempt: 1), .missing(key),
-            .unreadable(key, attempt: 1, SessionID(7)),
+            .unreadable(key, attempt: 1, SessionID(7)), .renew(key, attempt: 3),
             .page(BacklogPage(.failure), filter: 7),
         ]
         var bytes: [UInt8] = []

@@ -20,6 +20,8 @@ extension DocumentKind {
 /// | `p/<log>/<node>`, plus `/<its log>` after a restart | `Settled`: taken or dropped messages; the union counts |
 /// | `p/<log>/all/<writer's log>` | a copy of that union, written when the mailbox is renewed |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
+/// | `r/<node>` | varint: how many of all drops a receiver has been told of; the highest counts |
+/// | `l/<node>` | `MessageLeases`: the leases that this node has written |
 /// | `unclaimed` | until the agent uses the mailbox: the subject of its only sender, or nothing if there are several |
 struct Mailbox: Sendable {
     /// One message, by its position in the log of this node.
@@ -51,6 +53,8 @@ struct Mailbox: Sendable {
     /// The messages that were taken or dropped, by log.
     private(set) var settled: [ReplicaID: Settled] = [:]
     private(set) var dropped = 0
+    private(set) var reportedDrops = 0
+    private(set) var leases = MessageLeases()
     /// Messages addressed only to this agent, in timestamp order.
     var direct: [Entry] = []
     var sent = 0
@@ -61,9 +65,11 @@ struct Mailbox: Sendable {
     static let openedPrefix = "o/"
     static let settledPrefix = "p/"
     static let droppedPrefix = "d/"
+    static let reportedPrefix = "r/"
 
     mutating func read(_ agent: Name, _ documents: DocumentMap) {
         (opened, coordinator, dropped, settled) = (nil, nil, 0, [:])
+        (reportedDrops, leases) = (0, MessageLeases())
         let name = DocumentKind.mailbox.name(agent)
         guard documents.exists(name) else { return }
         opened = .max
@@ -76,12 +82,17 @@ struct Mailbox: Sendable {
                 opened = min(opened ?? .max, (try? cursor.u64(value)) ?? .max)
             } else if field.name.dropping(prefix: Self.droppedPrefix) != nil {
                 dropped += Int(truncatingIfNeeded: min((try? cursor.varint(value)) ?? 0, 1 << 40))
+            } else if field.name.dropping(prefix: Self.reportedPrefix) != nil {
+                reportedDrops = max(reportedDrops, Int(min((try? cursor.varint(value)) ?? 0, 1 << 40)))
+            } else if field.name.dropping(prefix: MessageLeases.prefix) != nil {
+                try? leases.merge(field: value)
             } else if let rest = field.name.dropping(prefix: Self.settledPrefix), let part = try? Settled(value),
                 let log = ReplicaID(text: String(rest.prefix { $0 != "/" }))
             {
                 settled[log, default: Settled()].merge(part)
             }
         }
+        leases.keep { [settled] entry, _ in settled[entry.log]?.isSettled(entry.sequence) != true }
     }
 
     /// Whether messages that were excluded in an `earlier` state of this mailbox may be waiting again, because the
@@ -127,8 +138,11 @@ struct Mailbox: Sendable {
 
     /// Whether this very copy of a message is recorded as taken or dropped.
     func hasReceipt(at position: Int, _ tx: borrowing Transaction) -> Bool {
-        let name = tx.events.name(ofEntryAt: position)
-        return settled[name.log]?.isSettled(name.sequence) == true || Receipts.isExpired(name.log, name.sequence, tx)
+        hasReceipt(for: tx.events.name(ofEntryAt: position), tx)
+    }
+
+    func hasReceipt(for name: EntryName, _ tx: borrowing Transaction) -> Bool {
+        settled[name.log]?.isSettled(name.sequence) == true || Receipts.isExpired(name.log, name.sequence, tx)
     }
 }
 

@@ -21,6 +21,8 @@ struct MailboxIndex: Sendable {
     private var compactAt = 64
     /// The newest broadcasts, in timestamp order.
     private var broadcasts: [Mailbox.Entry] = []
+    /// The newest broadcasts, including those that have left `broadcasts` or the log.
+    private var recentBroadcasts: [(entry: Mailbox.Entry, name: EntryName)] = []
     /// The newest messages of all agents, including copies, in timestamp order.
     private var past: [Mailbox.Entry] = []
     /// The messages that `byType` and the mailboxes' `sent` and `received` count.
@@ -163,6 +165,9 @@ struct MailboxIndex: Sendable {
     private mutating func broadcast(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         broadcasts.insert(entry, tx)
         forgotten += broadcasts.trim(to: tx.settings.mailboxSlack)
+        recentBroadcasts.append((entry, tx.events.name(ofEntryAt: entry.position)))
+        let slack = tx.settings.mailboxSlack
+        if recentBroadcasts.count > 3 * slack { recentBroadcasts.removeFirst(slack) }
     }
 
     private mutating func add(_ entry: Mailbox.Entry, at place: Int, _ tx: borrowing Transaction) {
@@ -188,6 +193,7 @@ struct MailboxIndex: Sendable {
         }
         if receiver.isEqual(to: Self.broadcastReceiverBytes) {
             replace(in: &broadcasts)
+            recentBroadcasts.removeAll { $0.entry.position == entry.position }
         } else if let place = boxes.index(of: receiver) {
             replace(in: &boxes.values[place].direct)
         }
@@ -269,6 +275,19 @@ struct MailboxIndex: Sendable {
         let others = mailbox.waiting(broadcasts, tx).filter { $0.sender != name }
         if others.isEmpty { return direct }
         return (direct + others).sorted { $0.isBefore($1, tx) }
+    }
+
+    /// The recent broadcasts that belong in an agent's mailbox, and that this node can no longer hand out. It omits those
+    /// with copies, because the agent may have taken another copy.
+    mutating func lostBroadcasts(of agent: Name, _ tx: borrowing Transaction) -> [EntryName] {
+        guard let mailbox = mailbox(of: agent, tx), let opened = mailbox.opened else { return [] }
+        let own = Mailbox.Entry.hash(agent)
+        let open = recentBroadcasts.filter { entry, name in
+            entry.time >= opened && entry.sender != own && !entry.hasCopies && !mailbox.hasReceipt(for: name, tx)
+        }
+        guard !open.isEmpty else { return [] }
+        let indexed = Set(broadcasts.map(\.position))
+        return open.filter { !indexed.contains($0.entry.position) || !tx.events.holds($0.entry.position) }.map(\.name)
     }
 
     /// Whether the broadcast at a position waits, or may wait, in the mailbox of any agent other than its sender.

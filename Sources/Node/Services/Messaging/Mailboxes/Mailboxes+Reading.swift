@@ -13,7 +13,7 @@ extension Mailboxes {
     /// The messages that an agent can take now, in delivery order.
     mutating func waiting(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Mailbox.Entry] {
         let agent = try Self.key(of: query.agent)
-        return Self.inOrder(index.waiting(for: agent, tx), of: agent, query.type, tx)
+        return inOrder(index.waiting(for: agent, tx), of: agent, query.type, tx)
     }
 
     mutating func peek(_ peek: Peek, _ tx: borrowing Transaction) throws(NodeError) -> Response<Messages> {
@@ -150,13 +150,13 @@ extension Mailboxes {
     ///
     /// Unlike a `Page`, the result is not cut short when the request exceeds its CPU budget: the messages are marked as
     /// taken, so any that were omitted would be lost.
-    static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
+    static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Messages {
         var (messages, bytes) = (Messages(), 0)
         for position in positions where bytes < Self.maximumTakenBytes {
             guard let json = tx.events.read(at: position, for: tx.caller, { $0.array }) else { continue }
             messages.append(Encoded(bytes: json))
             bytes += json.count
         }
-        return .ok(messages)
+        return messages
     }
 }

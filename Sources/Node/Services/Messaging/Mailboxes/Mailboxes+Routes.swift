@@ -29,7 +29,7 @@ extension Mailboxes {
             about: """
                 Removes messages from the mailbox and returns them, highest priority first, then oldest first. A \
                 response holds at most 8 MiB. With `wait_ms`, a request to an empty mailbox waits until a message \
-                arrives or the time is up.
+                arrives or the time is up. To keep the messages until they are handled, lease them instead.
                 """,
             tag: tag, needs: owner, traits: .take,
             statuses: [
@@ -37,6 +37,30 @@ extension Mailboxes {
             ], audit: .exempt(.delivery),
             coordinated: coordination()
         ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
+        Route(
+            .post, "/api/bus/mailbox/{agent_id...}/lease", "Lease messages",
+            about: """
+                Like a take, but the messages stay in the mailbox until they are acknowledged. No other request gets \
+                them before the lease ends.
+                """,
+            tag: tag, needs: owner, traits: .end,
+            statuses: [
+                200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
+            ], audit: .exempt(.delivery),
+            coordinated: coordination()
+        ) { (mailboxes, lease: LeaseRequest, tx) in try mailboxes.take(lease, &tx) }.example(#"{"lease":"batch-1"}"#),
+        Route(
+            .post, "/api/bus/mailbox/{agent_id...}/renew", "Renew a lease of messages",
+            about: "It also works after the lease has ended, for the messages that no other request has received.",
+            tag: tag, needs: owner, traits: .end, statuses: [200: "The result."], audit: .exempt(.delivery)
+        ) { (mailboxes, renewal: Renewal, tx) in .ok(try mailboxes.renew(renewal, &tx)) }
+        .example(#"{"lease":"batch-1"}"#),
+        Route(
+            .post, "/api/bus/mailbox/{agent_id...}/ack", "Acknowledge or return leased messages",
+            about: "Removes the messages from the mailbox. With empty `stamps`, it returns all of the lease instead.",
+            tag: tag, needs: owner, traits: .end, statuses: [200: "The result."], audit: .exempt(.delivery)
+        ) { (mailboxes, ack: Acknowledgement, tx) in .ok(try mailboxes.acknowledge(ack, &tx)) }
+        .with { $0.body?.isRequired = true }.example(#"{"lease":"batch-1"}"#),
         Route(
             .delete, "/api/bus/mailbox/{agent_id...}", "Close a mailbox",
             about: """
@@ -50,7 +74,8 @@ extension Mailboxes {
             ], audit: .unlessOwn("mailbox.closed")
         ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
         Route(
-            .get, "/api/bus/peek", "List waiting messages", about: "The messages stay in the mailbox.", tag: tag,
+            .get, "/api/bus/peek", "List waiting messages",
+            about: "The messages stay in the mailbox. Leased ones are not listed.", tag: tag,
             needs: owner
         ) {
             (mailboxes, peek: Peek, tx) in try mailboxes.peek(peek, tx)
@@ -58,8 +83,10 @@ extension Mailboxes {
         Route(.get, "/api/bus/count", "Count waiting messages", tag: tag, needs: owner) {
             (mailboxes, query: MailboxQuery, tx) in
             let count = try mailboxes.waiting(query, tx).count
-            let dropped = mailboxes.index.mailbox(of: try key(of: query.agent), tx)?.dropped ?? 0
-            return .ok(WaitingCount(agent: query.agent, count: count, dropped: dropped))
+            let (agent, nowMs) = (try key(of: query.agent), tx.nowMs)
+            let leased = mailboxes.messages(of: agent, tx) { $0.isActive(atMs: nowMs) }.count
+            let dropped = mailboxes.index.mailbox(of: agent, tx)?.dropped ?? 0
+            return .ok(WaitingCount(agent: query.agent, count: count, leased: leased, dropped: dropped))
         },
         Route(
             .get, "/api/bus/history", "List messages, including taken ones",
@@ -100,7 +127,7 @@ extension Mailboxes {
 
 // MARK: - Requests
 
-private struct MailboxPath: JSONRecord {
+struct MailboxPath: JSONRecord {
     var agent: Name = ""
 
     static let fields: [JSONField<Self>] = [
@@ -108,7 +135,7 @@ private struct MailboxPath: JSONRecord {
     ]
 }
 
-private struct Take: TakeInput {
+private struct Take: PlainTake {
     var path = MailboxPath(), type: Name?, most = Paging.defaultLimit, waitMs = 0
 
     static let fields: [JSONField<Self>] = [
@@ -121,7 +148,7 @@ private struct Take: TakeInput {
     func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name { try Mailboxes.key(of: path.agent) }
 }
 
-private struct TakeCommand: TakeInput {
+private struct TakeCommand: PlainTake {
     var type: Name?, limit: Int?
     var most: Int { limit ?? Paging.defaultLimit }
     var waitMs: Int { 0 }
@@ -188,7 +215,7 @@ private struct ConversationQuery: JSONRecord {
 }
 
 extension JSONField {
-    fileprivate static func messageType(_ name: String, _ path: Path<Name?>) -> Self {
+    static func messageType(_ name: String, _ path: Path<Name?>) -> Self {
         field(name, path, .optional(MessageType.name), "Only messages of this type.")
     }
 }
@@ -196,10 +223,12 @@ extension JSONField {
 // MARK: - Responses
 
 private struct WaitingCount: JSONView {
-    let agent: Name, count: Int, dropped: Int
+    let agent: Name, count: Int, leased: Int, dropped: Int
 
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .anyName), .computed("count", \.count, .count),
+        .computed("leased", \.leased, .count, "Messages under a lease, of any type. `count` excludes them.")
+            .omitting(json: "0"),
         .computed("dropped", \.dropped, .count, "Messages that were dropped because the mailbox was full."),
     ]
 }

@@ -6,17 +6,31 @@ import ServiceKit
 
 /// The input of a request to take messages from a mailbox, over HTTP or on `/ws`.
 protocol TakeInput: JSONRecord {
+    associatedtype Output: JSONRepresentable
+
     var type: Name? { get }
     var most: Int { get }
     var waitMs: Int { get }
+    /// Nil for a plain take, which removes the messages at once.
+    var terms: LeaseTerms? { get }
     /// The mailbox's key. Called only on the node that received the request.
     func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name
+    static func output(_ messages: Mailboxes.Messages, from mailbox: Mailbox?) -> Output
+}
+
+/// A take without a lease.
+protocol PlainTake: TakeInput where Output == Mailboxes.Messages {}
+
+extension PlainTake {
+    var terms: LeaseTerms? { nil }
+
+    static func output(_ messages: Mailboxes.Messages, from mailbox: Mailbox?) -> Mailboxes.Messages { messages }
 }
 
 /// Taking messages from a mailbox, at any node.
 ///
 /// A take has two steps. First, the mailbox's coordinator reserves messages for the client. Then the client's node
-/// marks them as taken in the mailbox's document, and responds. The write is therefore in that node's log before the
+/// marks them as taken or leased in the mailbox's document, and responds. The write is therefore in that node's log before the
 /// client gets the messages, and messages that were reserved for a lost client or node become available again.
 ///
 /// As long as all nodes agree on the coordinator, no message is taken twice. During a partition there may be two
@@ -58,7 +72,7 @@ extension Mailboxes {
         let excess: [Mailbox.Entry]
     }
 
-    static func coordination<Input: TakeInput>() -> Coordination<Self, Input, Messages> {
+    static func coordination<Input: TakeInput>() -> Coordination<Self, Input, Input.Output> {
         Coordination(by: { try $0.locate($1, &$2) }, confirm: { try $0.confirm($1, $2, &$3) })
     }
 
@@ -74,14 +88,17 @@ extension Mailboxes {
         }
         // Open the mailbox only on the first run of the request, so that one that is closed during a long poll stays
         // closed.
-        if tx.now == tx.call.startedAt { try open(agent, &tx) }
-        guard !mustWait(input, for: agent, tx) else { return nil }
+        if tx.now == tx.call.startedAt {
+            try open(agent, &tx)
+            if let terms = input.terms { try begin(terms, for: agent, &tx) }
+        }
+        guard repeated(input, for: agent, tx).isEmpty, !mustWait(input, for: agent, tx) else { return nil }
         guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
                 .limitReached,
                 "the limit of agents in this node's mailbox index is reached; use another node, or restart this one")
         }
-        let node = coordinator(of: agent, tx)
+        let node = coordinator(for: input, of: agent, tx)
         guard node != tx.cluster.me || !tx.cluster.allows(.coordinate) else {
             return Coordinator(node, of: subject, attachment: context.json)
         }
@@ -95,12 +112,21 @@ extension Mailboxes {
             let kept = waiting.reduce(last.sequence + 1) { $1.log == last.log ? min($0, $1.sequence) : $0 }
             return kept > 1 ? EntryName(log: last.log, sequence: kept - 1) : nil
         }
-        return Coordinator(node, of: subject, attachment: context.json, after: read, guarantee: "nothing was taken")
+        // Any node may have written a lease, so the coordinator then needs all that this node has.
+        let after = leases(of: agent, tx).isEmpty ? read : nil
+        return Coordinator(node, of: subject, attachment: context.json, after: after, guarantee: "nothing was taken")
     }
 
     /// Takes messages for a client of this node, or reserves them for a client of a peer.
-    mutating func take(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Response<Messages> {
-        guard let context = try Context.of(tx) else { return Self.wait(input, for: try input.mailbox(tx)) }
+    mutating func take<Input: TakeInput>(_ input: Input, _ tx: inout Transaction) throws(NodeError)
+        -> Response<Input.Output>
+    {
+        guard let context = try Context.of(tx) else {
+            let agent = try input.mailbox(tx)
+            let again = repeated(input, for: agent, tx)
+            guard !again.isEmpty else { return wait(input, for: agent, tx) }
+            return try hand(Selection(waiting: [], chosen: again, excess: []), of: agent, to: input, &tx)
+        }
         let agent = context.agent
         if case .peer(let peer, let number) = tx.call.client {
             return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
@@ -108,16 +134,24 @@ extension Mailboxes {
         // This node is not the coordinator, or the long poll has nothing to take. That happens when a forwarded request
         // is retried and `locate` returns nil. The handler cannot start waiting at that point, so return an empty
         // reservation, for which `confirm` waits.
-        guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
+        guard coordinator(for: input, of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
             return .proposed([:])
         }
         let found = select(input.most, of: input.type, for: agent, tx)
-        return try hand(found, of: agent, &tx)
+        return try hand(found, of: agent, to: input, &tx)
     }
 
-    private mutating func reserve(
-        _ input: some TakeInput, _ context: Context, for request: Reservations.Request, _ tx: inout Transaction
-    ) -> Response<Messages> {
+    /// The messages that an earlier request with the same lease has received.
+    private mutating func repeated(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction)
+        -> [Mailbox.Entry]
+    {
+        guard let id = input.terms?.id else { return [] }
+        return messages(of: agent, tx) { $0.id == id }
+    }
+
+    private mutating func reserve<Input: TakeInput>(
+        _ input: Input, _ context: Context, for request: Reservations.Request, _ tx: inout Transaction
+    ) -> Response<Input.Output> {
         let agent = context.agent
         var entries = reservations.entries(of: agent, for: request) ?? []
         if entries.isEmpty {
@@ -132,32 +166,34 @@ extension Mailboxes {
         if !entries.isEmpty {
             // Hold the reservation for twice the time that the peer waits for the response.
             let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
+            let version = leases(of: agent, tx).version(of: entries)
             reservations.add(
-                Reservations.Reservation(request: request, entries: entries, until: until), of: agent, now: tx.now)
+                Reservations.Reservation(request: request, entries: entries, leaseVersion: version, until: until),
+                of: agent, now: tx.now)
         }
         return .proposed((try? JSONValue(Self.entryNames.encoded(entries))) ?? [:])
     }
 
     /// The second step of a take, on the client's node: takes the messages that the coordinator has reserved. Returns
     /// nil until this node has replicated them.
-    private mutating func confirm(
-        _ input: some TakeInput, _ proposal: JSONValue, _ tx: inout Transaction
-    ) throws(NodeError) -> Response<Messages>? {
+    private mutating func confirm<Input: TakeInput>(
+        _ input: Input, _ proposal: JSONValue, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Input.Output>? {
         let reserved = Set(try Self.entryNames.read(proposal))
         guard let agent = try Context.of(tx)?.agent, tx.cluster.allows(.coordinate),
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
         // Go back to waiting if nothing was reserved, or if the client of a long poll is disconnecting and would lose
         // the messages. That releases any reservation, and the wait ends at once if the client has closed or timed out.
-        guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
+        guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return wait(input, for: agent, tx) }
         let waiting = index.waiting(for: agent, tx)
         // Keep the reserved messages that are still waiting. Another client may have taken some in the meantime, or
         // retention may have dropped them from the log.
-        let chosen = Self.inOrder(waiting, of: agent, nil, tx).filter {
+        let chosen = inOrder(waiting, of: agent, nil, tx).filter {
             reserved.contains(tx.events.name(ofEntryAt: $0.position))
         }
         guard chosen.isEmpty else {
-            return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
+            return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, to: input, &tx)
         }
         // All reserved messages are gone. After a partition, the coordinator may not know yet that they were taken, so
         // retry until the timeout.
@@ -169,10 +205,10 @@ extension Mailboxes {
         return .restart
     }
 
-    /// Marks the chosen messages as taken, and responds with them.
-    private mutating func hand(
-        _ found: Selection, of agent: Name, _ tx: inout Transaction
-    ) throws(NodeError) -> Response<Messages> {
+    /// Marks the chosen messages as taken or leased, and responds with them.
+    private mutating func hand<Input: TakeInput>(
+        _ found: Selection, of agent: Name, to input: Input, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Input.Output> {
         // The client may have lost its access while it waited. Taking messages for it would lose them.
         let key = agent.bytes
         guard tx.caller.may(.act, .agent, key.span.bytes) else {
@@ -182,11 +218,16 @@ extension Mailboxes {
         // entries, including these messages.
         let messages = Self.messages(found.chosen.map(\.position), tx)
         for message in found.chosen { latencies.taken.observe(Self.ageUs(at: message.position, tx)) }
-        settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
-        return messages
+        settle(agent, found.waiting, taken: input.terms == nil ? found.chosen : [], dropped: found.excess, &tx)
+        if let terms = input.terms {
+            let lease = MessageLeases.Lease(
+                id: terms.id, holder: terms.holder ?? "", untilMs: tx.nowMs + UInt64(terms.durationMs))
+            try write(lease, of: found.chosen, for: agent, &tx)
+        }
+        return .ok(Input.output(messages, from: index.mailbox(of: agent, tx)))
     }
 
-    private static func names(of messages: [Mailbox.Entry], _ tx: borrowing Transaction) -> [EntryName] {
+    static func names(of messages: [Mailbox.Entry], _ tx: borrowing Transaction) -> [EntryName] {
         messages.map { tx.events.name(ofEntryAt: $0.position) }
     }
 
@@ -197,11 +238,20 @@ extension Mailboxes {
     private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
         guard input.waitMs > 0 else { return false }
         let (waiting, pause) = (index.waiting(for: agent, tx), RestorePause(tx))
-        return tx.call.isClosing || Self.inOrder(waiting, of: agent, input.type, tx).allSatisfy { pause.holds($0.time) }
+        return tx.call.isClosing || inOrder(waiting, of: agent, input.type, tx).allSatisfy { pause.holds($0.time) }
     }
 
-    private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
-        .wait(for: arrival(for: agent), arrival(for: MailboxIndex.broadcastName), ms: input.waitMs, else: .ok([]))
+    /// Waits for a new message, or for the end of a lease.
+    private mutating func wait<Input: TakeInput>(_ input: Input, for agent: Name, _ tx: borrowing Transaction)
+        -> Response<Input.Output>
+    {
+        let mailbox = index.mailbox(of: agent, tx)
+        let leaseEnd = mailbox?.leases.nextEndMs(after: tx.nowMs).map { tx.now.advanced(milliseconds: $0 - tx.nowMs) }
+        let arrivals = [Self.arrival(for: agent), Self.arrival(for: MailboxIndex.broadcastName)]
+        let nothing = Input.output([], from: mailbox)
+        return .wait(
+            for: leaseEnd == nil ? arrivals : arrivals + [.document(.mailbox, agent)], ms: input.waitMs,
+            retryAt: leaseEnd, else: .ok(nothing))
     }
 
     static func arrival(for receiver: Name) -> WaitKey { .condition("mail", receiver) }
@@ -213,25 +263,42 @@ extension Mailboxes {
         tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
     }
 
+    /// A node of the previous release grants no leases. Until none can be the coordinator, each node grants its own.
+    private mutating func coordinator(for input: some TakeInput, of agent: Name, _ tx: borrowing Transaction)
+        -> ReplicaID
+    {
+        input.terms == nil || tx.cluster.has(.leasedDeliveries) ? coordinator(of: agent, tx) : tx.cluster.me
+    }
+
+    /// Ends the reservations that are overdue, have lost their node, or have become leases.
+    private mutating func pruneReservations(of agent: Name, _ tx: borrowing Transaction) {
+        let leases = leases(of: agent, tx)
+        reservations.remove(of: agent) {
+            $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer)
+                || leases.version(of: $0.entries) > $0.leaseVersion
+        }
+    }
+
     /// A successor would not know this node's reservations, so it has to wait until their messages are taken.
     package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool {
         // A leaving node still names itself as the coordinator.
         let hasStopped = !tx.cluster.allows(.coordinate)
         for agent in reservations.mailboxes where hasStopped || coordinator(of: agent, tx) != tx.cluster.me {
-            reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+            pruneReservations(of: agent, tx)
             let reserved = reservations.entries(of: agent)
             if Self.names(of: index.waiting(for: agent, tx), tx).contains(where: reserved.contains) { return true }
         }
         return false
     }
 
-    /// The messages that a client may take, by highest priority and then oldest first. Excludes those that a full
-    /// mailbox is about to drop.
-    static func inOrder(
+    /// The messages that a client may take, by highest priority and then oldest first. Excludes leased ones, and
+    /// those that a full mailbox is about to drop.
+    mutating func inOrder(
         _ waiting: [Mailbox.Entry], of agent: Name, _ type: Name?, _ tx: borrowing Transaction
     ) -> [Mailbox.Entry] {
-        let (dropped, type) = (Set(excess(waiting, of: agent, tx).map(\.position)), type.map(MessageType.init))
-        return waiting.filter { $0.isOffered && !dropped.contains($0.position) }
+        let (dropped, type) = (Set(Self.excess(waiting, of: agent, tx).map(\.position)), type.map(MessageType.init))
+        let leases = leases(of: agent, tx)
+        return waiting.filter { $0.isOffered && !dropped.contains($0.position) && !leases.hides($0, tx) }
             .filter { type == nil || $0.type == type }
             .sorted { $0.priority > $1.priority }
     }
@@ -243,7 +310,8 @@ extension Mailboxes {
         _ tx: borrowing Transaction
     ) -> Selection {
         let waiting = index.waiting(for: agent, tx)
-        reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+        pruneReservations(of: agent, tx)
+        let leases = leases(of: agent, tx)
         let reserved = reservations.entries(of: agent)
         func isFree(_ entry: Mailbox.Entry) -> Bool {
             guard !reserved.isEmpty else { return true }
@@ -252,10 +320,10 @@ extension Mailboxes {
             let copies = entry.hasCopies ? tx.events.copies(of: entry.position) : []
             return !([entry.position] + copies).contains { reserved.contains(tx.events.name(ofEntryAt: $0)) }
         }
-        let excess = Self.excess(waiting, of: agent, tx).filter(isFree)
+        let excess = Self.excess(waiting, of: agent, tx).filter { isFree($0) && !leases.hides($0, tx) }
         var (chosen, bytes) = ([Mailbox.Entry](), 0)
         let pause = RestorePause(tx)
-        for entry in Self.inOrder(waiting, of: agent, type, tx) where isFree(entry) && !pause.holds(entry.time) {
+        for entry in inOrder(waiting, of: agent, type, tx) where isFree(entry) && !pause.holds(entry.time) {
             let name = tx.events.name(ofEntryAt: entry.position)
             guard name.sequence > dropped[name.log] else { continue }
             bytes += tx.events.byteCount(at: entry.position)
@@ -266,7 +334,7 @@ extension Mailboxes {
     }
 
     /// Records taken and dropped messages in the mailbox's document. `waiting` must list all waiting messages.
-    private mutating func settle(
+    mutating func settle(
         _ agent: Name, _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
         _ tx: inout Transaction
     ) {

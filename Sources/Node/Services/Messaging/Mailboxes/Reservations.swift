@@ -14,6 +14,8 @@ struct Reservations: Sendable {
     struct Reservation: Sendable {
         let request: Request
         let entries: [EntryName]
+        /// The newest lease of the entries at the time. A newer one replaces the reservation.
+        let leaseVersion: UInt64
         /// The expiry. By then the client has taken the messages, or never will.
         let until: Instant
     }

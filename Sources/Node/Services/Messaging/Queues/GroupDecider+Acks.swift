@@ -41,6 +41,20 @@ extension GroupDecider {
         retry(key)
     }
 
+    mutating func renew(_ key: EntryKey, _ attempt: UInt32, by node: ReplicaID, now: Instant) {
+        guard let item = items[key], item.attempt == attempt, item.isAssigned(at: node) else { return }
+        let due = now.advanced(milliseconds: options.ackDeadlineMs)
+        guard item.due != due else { return }
+        items[key]?.due = due
+        watch(AckDeadline(due: due, key: key))
+    }
+
+    mutating func watch(_ deadline: AckDeadline) {
+        deadlines.append(deadline)
+        // Compact the queue. Most deadlines belong to entries that were acknowledged long before.
+        if deadlines.count > 2 * Self.maximumOpen { deadlines = deadlines.filter { items[$0.key]?.due == $0.due } }
+    }
+
     mutating func ack(_ key: EntryKey, by node: ReplicaID, into effects: inout [Effect]) {
         guard let item = items[key] else {
             // This node does not coordinate the entry. Remember the acknowledgement anyway, so that it does not deliver

@@ -72,7 +72,7 @@ struct GroupDecider: Sendable {
         case left(ConsumerID)
         /// A link to a node was established or lost.
         case linked(ReplicaID, Bool)
-        /// A node sent a `reject`, `unreadable`, `free`, `missing`, `ack` or `nack`.
+        /// A node sent a `reject`, `unreadable`, `free`, `missing`, `renew`, `ack` or `nack`.
         case received(GroupMessage, from: ReplicaID)
         /// The members or the logs have changed.
         case clusterChanged(ClusterView)
@@ -256,6 +256,7 @@ struct GroupDecider: Sendable {
             guard let at = index(of: ConsumerID(node: node, session: session)) else { return }
             consumers[at].credit = min(consumers[at].limit, consumers[at].credit + room)
         case .missing(let key): items[key]?.isSentAlong = true
+        case .renew(let key, let attempt): renew(key, attempt, by: node, now: now)
         case .ack(let key): ack(key, by: node, into: &effects)
         case .nack(let key, let attempt, let delayMs):
             guard let item = items[key], attempt == 0 || item.attempt <= attempt else { return }
@@ -366,9 +367,7 @@ struct GroupDecider: Sendable {
             consumers[at].inFlight += 1
             consumers[at].credit -= 1
             cursor = at + 1
-            deadlines.append(AckDeadline(due: due, key: key))
-            // Compact the queue. Most deadlines belong to entries that were acknowledged long before.
-            if deadlines.count > 2 * Self.maximumOpen { deadlines = deadlines.filter { items[$0.key]?.due == $0.due } }
+            watch(AckDeadline(due: due, key: key))
             effects.append(assignment(key, item.attempt, consumer))
         }
     }

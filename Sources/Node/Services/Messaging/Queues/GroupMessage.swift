@@ -30,6 +30,8 @@ enum GroupMessage: Equatable, Sendable {
     case ack(EntryKey)
     /// To the coordinator: retry the event after the delay. Attempt 0 means the current one.
     case nack(EntryKey, attempt: UInt32, delayMs: UInt64)
+    /// To the coordinator: the consumer is still working on the event, so start its deadline again.
+    case renew(EntryKey, attempt: UInt32)
     /// To the consumer's node: the event is no longer assigned to its consumer.
     case revoke(EntryKey, attempt: UInt32)
     /// To the consumer's node, before an `assign`: the event itself, because that node may not have it in memory.
@@ -45,9 +47,9 @@ enum GroupMessage: Equatable, Sendable {
 /// | field | bytes | |
 /// |---|---|---|
 /// | group | varint length and UTF-8 | |
-/// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing, 11 unreadable |
-/// | log, sequence | 8, varint | in 1, 2, 4, 5, 6, 10 and 11 |
-/// | attempt | varint | in 1, 2, 5, 6 and 11 |
+/// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing, 11 unreadable, 12 renew |
+/// | log, sequence | 8, varint | in 1, 2, 4, 5, 6 and 10 to 12 |
+/// | attempt | varint | in 1, 2, 5, 6, 11 and 12 |
 /// | session | varint | in 1, 2, 3 and 11 |
 /// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
 /// | filter | 8 | in 8 and 9 |
@@ -79,6 +81,7 @@ extension GroupMessage {
         case .missing(let key): head(10, key)
         case .ack(let key): head(4, key)
         case .nack(let key, let attempt, let delayMs): head(5, key, UInt64(attempt), delayMs)
+        case .renew(let key, let attempt): head(12, key, UInt64(attempt))
         case .revoke(let key, let attempt): head(6, key, UInt64(attempt))
         case .event(let event):
             out.append(7)
@@ -130,6 +133,7 @@ extension GroupMessage {
         case 5: return (group, .nack(key, attempt: attempt, delayMs: UInt64(try cursor.count(bytes, limit: maximumMs))))
         case 6: return (group, .revoke(key, attempt: attempt))
         case 11: return (group, .unreadable(key, attempt: attempt, SessionID(try cursor.varint(bytes))))
+        case 12: return (group, .renew(key, attempt: attempt))
         default: throw .badValue(field: "group message")
         }
     }

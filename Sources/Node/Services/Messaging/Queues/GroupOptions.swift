@@ -47,7 +47,7 @@ package struct GroupOptions: JSONRecord, Equatable {
     var ackDeadlineMs: UInt64 = 30_000
     /// The number of delivery attempts before an event becomes a dead letter (it is published on `deadLetterTopic` and
     /// not delivered again).
-    var maxAttempts: UInt32 = 5
+    var maxAttempts: UInt32 = 20
     var deadLetterTopic: Name = ""
     var takeover = Takeover.afterDead
     var sharing = Sharing.nearest

@@ -128,13 +128,17 @@ struct LocalConsumers: Sendable {
             return effects.append(.send(coordinator, .reject(key, attempt: attempt, session, isGone: false)))
         }
         deliveries[key] = Delivery(coordinator: coordinator, attempt: attempt, session: session, until: until)
-        expiries.append(AckDeadline(due: until, key: key))
+        watch(AckDeadline(due: until, key: key))
+        consumers[session]?.inFlight += 1
+        effects.append(.deliver(key))
+    }
+
+    private mutating func watch(_ deadline: AckDeadline) {
+        expiries.append(deadline)
         // Compact the queue. Most deadlines belong to events that were acknowledged long before.
         if expiries.count > 2 * deliveries.count + 4_096 {
             expiries = expiries.filter { deliveries[$0.key]?.until == $0.due }
         }
-        consumers[session]?.inFlight += 1
-        effects.append(.deliver(key))
     }
 
     mutating func revoke(_ key: EntryKey, attempt: UInt32, into effects: inout [Effect]) {
@@ -167,6 +171,14 @@ struct LocalConsumers: Sendable {
 
     /// The entry of an event that was sent to a consumer here.
     func key(of id: UUID) -> EntryKey? { keys[id] }
+
+    /// Moves the deadline of an event that a consumer here is still working on.
+    mutating func renew(_ key: EntryKey, until: Instant, into effects: inout [Effect]) {
+        guard let delivery = deliveries[key], delivery.until < until else { return }
+        deliveries[key]?.until = until
+        watch(AckDeadline(due: until, key: key))
+        effects.append(.send(delivery.coordinator, .renew(key, attempt: delivery.attempt)))
+    }
 
     /// Acknowledges an event. Returns false if no local consumer has it.
     mutating func ack(_ key: EntryKey, into effects: inout [Effect]) -> Bool {

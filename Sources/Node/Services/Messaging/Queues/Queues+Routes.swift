@@ -97,6 +97,9 @@ extension Queues {
         Command("nack", reply: .silent, needs: [], audit: .exempt(.delivery)) { (queues, nack: NackCommand, tx) in
             try queues.receiveCommand(nack.ack.events, of: nack.ack.group.name, delayMs: nack.delayMs, &tx)
         },
+        Command("renew", reply: .data("extended"), needs: [], audit: .exempt(.delivery)) {
+            (queues, renewal: Renewal, tx) in .ok(try queues.renew(renewal, &tx))
+        },
     ]
 }
 

@@ -176,7 +176,8 @@ extension Queues {
                 deliver(name, &tx)
             case .revoke(let key, let attempt):
                 update(name, &tx) { $0.revoke(key, attempt: attempt, into: &$1) }
-            case .reject, .unreadable, .free, .missing, .ack, .nack: decide(name, .received(message, from: node), &tx)
+            case .reject, .unreadable, .free, .missing, .renew, .ack, .nack:
+                decide(name, .received(message, from: node), &tx)
             }
         }
         inbox.removeAll(keepingCapacity: true)

@@ -20,6 +20,12 @@ package var programName: String {
 /// Writes to standard output.
 package func printOutput(_ text: String) { writeAll(Array(text.utf8), to: STDOUT_FILENO) }
 
+/// Whether the reader of standard output has closed its end, as it does when it crashes.
+package func isOutputClosed() -> Bool {
+    var output = pollfd(fd: STDOUT_FILENO, events: 0, revents: 0)
+    return poll(&output, 1, 0) > 0
+}
+
 /// Writes a line to standard error, after the program's name.
 package func printError(_ text: String) { writeAll(Array("hypha: \(text)\n".utf8), to: STDERR_FILENO) }
 

@@ -39,7 +39,8 @@ extension Client {
 
     /// Removes and returns the messages in the mailbox of ``agent``, waiting up to `wait` for the first one.
     ///
-    /// If the connection fails, the messages of the lost response remain available at `/api/bus/history`.
+    /// A crash or a lost response loses them.
+    @available(*, deprecated, message: "use withInbox, which keeps messages until they are handled")
     public func takeMessages(wait: Duration = .zero) async throws -> [JSONValue] {
         var client = self
         client.requestTimeout += wait

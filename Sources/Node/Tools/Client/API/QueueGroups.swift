@@ -1,25 +1,41 @@
 import JSON
 
-/// An event that a queue group has assigned to this consumer. Unless it is acknowledged within the group's deadline,
-/// the group delivers it again.
+/// An event that a queue group has assigned to this consumer.
+///
+/// The client renews its lease until you settle it or discard the value. After that, the group's deadline applies.
 public struct Delivery: Sendable {
     /// The event to process.
     public let event: Event
     /// Greater than 1 if the event may have been delivered before.
     public let attempt: Int
-    fileprivate let group: String
-    fileprivate let client: Client
+    let lease: GroupConnection.Lease
 
     /// Marks the event as done.
     public func ack() async throws { try await settle("ack", ["id": .string(event.id)]) }
 
     /// Returns the event to the group, which delivers it again after the delay.
-    public func nack(delay: Duration = .zero) async throws {
-        try await settle("nack", ["id": .string(event.id), "delay_ms": JSONValue(delay.wholeMilliseconds)])
+    ///
+    /// - Parameter delay: By default it doubles from a second to a minute, and the attempts span at least ten minutes.
+    public func nack(delay: Duration? = nil) async throws {
+        let backoff = Self.retryDelay(after: attempt, of: await lease.connection.maxAttempts)
+        try await settle(
+            "nack", ["id": .string(event.id), "delay_ms": JSONValue((delay ?? backoff).wholeMilliseconds)])
+    }
+
+    /// The last delay is as long as the ten minutes require, unless the group allows fewer than five attempts.
+    static func retryDelay(after attempt: Int, of maxAttempts: Int) -> Duration {
+        func seconds(after attempt: Int) -> Int { min(60, 1 << min(attempt - 1, 6)) }
+        // A takeover raises the attempt by a multiple of 1,000.
+        let count = max(1, attempt % 1_000)
+        guard count == maxAttempts - 1, maxAttempts >= 5 else { return .seconds(seconds(after: count)) }
+        return .seconds(max(seconds(after: count), 630 - (1..<count).map(seconds).reduce(0, +)))
     }
 
     private func settle(_ verb: String, _ body: JSONValue) async throws {
-        try await client.request(.post, "/api/groups/\(group)/\(verb)", body: body, retry: .idempotent)
+        let connection = lease.connection
+        await connection.end(lease.number)
+        try await connection.client.request(
+            .post, "/api/groups/\(connection.group)/\(verb)", body: body, retry: .idempotent)
     }
 }
 
@@ -28,25 +44,15 @@ public struct Delivery: Sendable {
 /// The consumer rejoins at another node when its node fails. The sequence ends when the group is deleted. Iterate from
 /// one task only.
 public struct QueueConsumer: AsyncSequence, AsyncIteratorProtocol, Sendable {
-    fileprivate let client: Client
-    fileprivate let session: Session
-    fileprivate var pending: ArraySlice<JSONValue>
+    fileprivate let connection: GroupConnection
 
     /// Returns a copy of the consumer, which shares its connection.
     public func makeAsyncIterator() -> QueueConsumer { self }
 
     /// Waits for the next delivery, and reconnects if the node fails.
-    public mutating func next() async throws -> Delivery? {
-        while true {
-            let message = if let first = pending.popFirst() { first } else { try await session.next() }
-            if message["type"] == "left" { return nil }
-            guard message["type"] == "event", let group = message["group"]?.string, let event = message["data"] else {
-                continue
-            }
-            let attempt = message["attempt"]?.wholeNumber ?? 1
-            return Delivery(event: Event(json: event), attempt: attempt, group: group, client: client)
-        }
-    }
+    ///
+    /// - Throws: ``EventsMissed`` if the group has dropped events. You can continue to iterate afterwards.
+    public mutating func next() async throws -> Delivery? { try await connection.next() }
 }
 
 extension Client {
@@ -60,6 +66,8 @@ extension Client {
                 "max_in_flight": JSONValue(maxInFlight), "ref": 1,
             ]
         }
-        return QueueConsumer(client: self, session: session, pending: try await session.subscribe()[...])
+        let connection = GroupConnection(self, session, group: group)
+        await connection.start(after: try await session.subscribe())
+        return QueueConsumer(connection: connection)
     }
 }

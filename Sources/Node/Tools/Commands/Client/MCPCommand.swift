@@ -43,7 +43,7 @@ struct MCPCommand: Command {
         // Standard input has ended. Wait for the outstanding responses, but at most 30 s, because the client may have
         // stopped reading them.
         let deadline = Deadline(milliseconds: 30_000)
-        try blockingWait(unless: { deadline.remainingMs == 0 }) { await proxy.finish() }
+        try blockingWait(unless: { deadline.remainingMs == 0 || isOutputClosed() }) { await proxy.finish() }
     }
 }
 
@@ -51,9 +51,28 @@ struct MCPCommand: Command {
 private actor MCPProxy {
     private static let requestTimeout = Duration.seconds(3_600)
 
+    /// The tools whose results are lost if nobody reads them.
+    private static let takingTools: [JSONValue?] = ["take_task", "check_inbox", "chat_read"]
+    /// A script ends its input right after its last request, and still reads the responses.
+    private static let scriptDelay = Duration.milliseconds(250)
+
+    private struct Forwarded {
+        let message: JSONValue
+        let task: Task<Void, Never>
+        let began = ContinuousClock.now
+
+        var takes: Bool { MCPProxy.takingTools.contains(message["params"]?["name"]) }
+    }
+
     private var client: Client
     /// The messages being forwarded, by their idempotency key.
-    private var inFlight: [String: (id: JSONValue?, task: Task<Void, Never>)] = [:]
+    private var inFlight: [String: Forwarded] = [:]
+    /// Names this process as the holder of its leases on direct messages.
+    private let session = "client.\(Client.randomID())"
+    /// Renews those leases, from the first `check_inbox` on.
+    private var renewals: Task<Void, Never>?
+    /// The latest cancellation. It has to return the messages of its call before the next call acknowledges them.
+    private var cancellation: Task<Void, Never>?
 
     /// The task of the program that has started this process.
     private let forTask: String?
@@ -73,13 +92,14 @@ private actor MCPProxy {
     func receive(_ line: [UInt8]) {
         guard let message = try? JSONValue(line) else { return respond(to: .null, code: -32_700, "Parse error") }
         if message["method"] == "notifications/cancelled", let id = message["params"]?["requestId"] {
-            for request in inFlight.values where request.id == id { request.task.cancel() }
-            return
+            return cancel(id)
         }
+        if message["params"]?["name"] == "check_inbox", renewals == nil { renewals = Task { await renewLeases() } }
         // The agent's name defaults to the MCP client's name.
         client.agent = client.agent ?? message["params"]?["clientInfo"]?["name"]?.string
         let key = Client.randomID()
-        let task = Task {
+        let task = Task { [cancellation] in
+            await cancellation?.value
             do { try await forward(namingTask(in: message), key: key) } catch {
                 let reason = (error as? APIError)?.message ?? "\(error)"
                 // JSON-RPC 2.0, section 5.1: an invalid request, or an internal error.
@@ -88,11 +108,50 @@ private actor MCPProxy {
             }
             inFlight[key] = nil
         }
-        inFlight[key] = (message["id"], task)
+        inFlight[key] = Forwarded(message: message, task: task)
     }
 
-    /// Waits for the messages in flight. Cancellation ends them.
+    /// Ends a request. The node may already have responded, so it is told as well.
+    private func cancel(_ id: JSONValue) {
+        for request in inFlight.values where request.message["id"] == id { request.task.cancel() }
+        guard renewals != nil else { return }
+        let notice: JSONValue = ["jsonrpc": "2.0", "method": "notifications/cancelled", "params": ["requestId": id]]
+        cancellation = Task { [cancellation] in
+            await cancellation?.value
+            await tellNode(.post, notice)
+        }
+    }
+
+    private func renewLeases() async {
+        while (try? await Task.sleep(for: .seconds(15))) != nil {
+            await tellNode(.post, ["jsonrpc": "2.0", "id": 0, "method": "ping"])
+        }
+    }
+
+    /// Sends a request of the proxy itself. If that fails, the node offers the leased messages again.
+    private func tellNode(_ method: Client.Request.Method, _ message: JSONValue?) async {
+        var request = Client.Request(method, "/mcp", body: message, retry: .idempotent)
+        request.headers = [("Mcp-Session-Id", session)]
+        _ = try? await client.send(request)
+    }
+
+    /// Ends the waits of a client that is leaving, and waits for the other messages in flight. Cancellation ends them.
+    /// Then it acknowledges the client's direct messages, unless the client has crashed.
     func finish() async {
+        let isGone = isOutputClosed()
+        for request in inFlight.values where request.takes && (isGone || .now - request.began > Self.scriptDelay) {
+            if let id = request.message["id"] { cancel(id) }
+        }
+        await waitForResponses()
+        await cancellation?.value
+        guard let renewals else { return }
+        renewals.cancel()
+        // The pipes of a dying process close one after the other.
+        try? await Task.sleep(for: .milliseconds(50))
+        if !isOutputClosed(), !Task.isCancelled { await tellNode(.delete, nil) }
+    }
+
+    private func waitForResponses() async {
         let tasks = inFlight.values.map(\.task)
         await withTaskCancellationHandler {
             for task in tasks { await task.value }
@@ -105,7 +164,9 @@ private actor MCPProxy {
     /// idempotency key, so the request takes effect only once even if two nodes receive it.
     private func forward(_ message: JSONValue, key: String) async throws {
         var request = Client.Request(.post, "/mcp", body: message, retry: .idempotent)
-        request.headers = [("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key)]
+        request.headers = [
+            ("Accept", "application/json, text/event-stream"), ("Idempotency-Key", key), ("Mcp-Session-Id", session),
+        ]
         await client.preferNodeWithPeer()
         try await client.withFailover(isIdempotent: true) { [client, request] node in
             try await client.whileResponsive(node) {

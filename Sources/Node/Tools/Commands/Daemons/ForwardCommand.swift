@@ -60,7 +60,7 @@ struct ForwardCommand: Command, Sendable {
         client.onError = { printError(describe($0)) }
         let consumer = try await client.consume(group: group, filter: .topic(topic), maxInFlight: 1)
         printError("forwarding \(topic) to \(url)")
-        for try await delivery in consumer {
+        while let delivery = try await next(of: consumer) {
             do {
                 try await withTimeout(
                     ms: Self.timeoutMs, throwing: Problem("no response within \(durationText(UInt64(Self.timeoutMs)))")
@@ -70,10 +70,17 @@ struct ForwardCommand: Command, Sendable {
                 try await delivery.ack()
             } catch  where !Task.isCancelled {
                 printError("event \(delivery.event.id), attempt \(delivery.attempt): \(printable("\(error)"))")
-                try? await delivery.nack(delay: .seconds(1 << min(2 * (delivery.attempt - 1), 8)))
+                try? await delivery.nack()
             }
         }
         throw Problem("the node has ended the subscription of the group \(group)")
+    }
+
+    private func next(of consumer: QueueConsumer) async throws -> Delivery? {
+        var consumer = consumer
+        while true {
+            do { return try await consumer.next() } catch let gap as EventsMissed { printError(printable("\(gap)")) }
+        }
     }
 
     /// The node converts the event, so that its data keeps its exact bytes. Moved values are loaded, because the

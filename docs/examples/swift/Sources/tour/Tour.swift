@@ -14,7 +14,9 @@ import HyphaClient
         print("signals:", try await bob.signals(in: "ui.login").map(\.pattern))
 
         try await ada.sendMessage("How far are you?", to: "bob")
-        for message in try await bob.takeMessages(wait: .seconds(10)) { print("message:", message["content"] ?? .null) }
+        try await bob.withInbox { inbox in
+            for message in try await inbox.receive(wait: .seconds(10)) { print("message:", message["content"] ?? .null) }
+        }
 
         try await ada.chat("plans").join(creating: true)
         try await bob.chat("plans").join(creating: true)

@@ -24,6 +24,33 @@ struct MessageSendCommand: AsyncCommand {
     }
 }
 
+struct MessageReceiveCommand: AsyncCommand {
+    var options = ClientOptions()
+    var waitMs: UInt64?
+
+    static let page = HelpPage(
+        name: "message receive", summary: "Print an agent's waiting messages, and remove them from its mailbox.",
+        detail:
+            "A message is removed only after it was printed. If the mailbox has dropped some, the command fails once.",
+        examples: [("message receive --agent bob", "up to 100 of bob's messages")])
+    static var flags: [Flag<Self>] {
+        let wait = Flag<Self>.value(
+            "wait", "DURATION", \.waitMs, "How long to wait for the first message", default: "0s", variable: false,
+            Read.duration(0...600_000))
+        return [wait] + ClientOptions.flagsWithAgent(\.options)
+    }
+
+    func execute() async throws {
+        try await options.identified(for: Self.self).client.withInbox { inbox in
+            for message in try await inbox.receive(wait: .milliseconds(waitMs ?? 0)) {
+                let text = "\(cell(message["sender"])): \(message["content"]?.plain ?? "")"
+                printOutput(options.json ? line(message) : printable(text) + "\n")
+            }
+            if isOutputClosed() { throw Problem("standard output is closed; the messages stay in the mailbox") }
+        }
+    }
+}
+
 struct MessageListCommand: AsyncCommand {
     var options = ClientOptions()
     var agent: String?
