@@ -175,7 +175,7 @@ struct AccessTests {
         world.feed(.subjects(.opened(nats, SubjectClient(), identity: token)), [], to: 1)
         func publish() -> String {
             world.publish(2, "a", "1", isStored: true, at: 1)
-            world.sendText(1, #"{"type":"publish","ref":1,"event":\#(event("a", by: "ada"))}"#, to: 1)
+            world.sendText(1, #"{"type":"publish","ref":1,"ack":"local","event":\#(event("a", by: "ada"))}"#, to: 1)
             return world.received[1][socket]?.last ?? ""
         }
         let accepted = publish()
