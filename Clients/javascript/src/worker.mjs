@@ -1,5 +1,6 @@
 import { Attempt } from "./attempt.mjs";
 import { APIError, isTransient } from "./errors.mjs";
+import { segment } from "./transport.mjs";
 import { sleep } from "./waiting.mjs";
 
 /**
@@ -16,10 +17,14 @@ export async function runWorker(transport, blobs, agents, handler, options = {})
   /** @type {Set<Promise<void>>} */
   const running = new Set();
   /**
-   * A task whose id cannot be part of a URL must not stop the worker.
+   * A task whose id cannot be part of a URL must not stop the worker. One that arrives after the stop is given back.
    * @param {ConstructorParameters<typeof Attempt>[2]} claim
    */
-  const attempt = async (claim) => new Attempt(transport, blobs, claim).run(handler);
+  const attempt = async (claim) => {
+    if (!signal.aborted) return new Attempt(transport, blobs, claim).run(handler);
+    const outcome = { token: claim.token, reason: "the worker has stopped", lost: true, returned: true };
+    await transport.post(`/api/tasks/${segment(claim.id)}/fail`, outcome);
+  };
   try {
     for (let isRegistered = false; !signal.aborted; ) {
       try {

@@ -384,6 +384,9 @@ def messages(walk, ada, bob):
     for path in ("/api/bus/peek", "/api/bus/count", "/api/bus/history"):
         walk("GET", path, query={"agent_id": bob})
     assert len(walk("GET", "/api/bus/conversation/{correlation_id}", bob)) == 1
+    assert len(walk("POST", "/api/bus/mailbox/{agent_id}/lease", bob, body={"lease": "a"})["messages"]) == 1
+    walk("POST", "/api/bus/mailbox/{agent_id}/renew", bob, body={"lease": "a"})
+    walk("POST", "/api/bus/mailbox/{agent_id}/ack", bob, body={"lease": "a", "stamps": []})
     assert len(walk("POST", "/api/bus/mailbox/{agent_id}/take", bob)) == 1
     walk("GET", "/api/bus/stats")
     walk("DELETE", "/api/bus/mailbox/{agent_id}", bob)

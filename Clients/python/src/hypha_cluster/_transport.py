@@ -331,8 +331,6 @@ class Transport:
         #: For bus events. A live topic stores nothing, so the default level must not apply to it.
         self.publish_headers = {"Prefer": "handling=lenient"} if ack is None else {}
         self._agent_line = f"Hypha-Agent: {quote(agent, safe='')}\r\n" if agent else ""
-        #: Messages that have left the caller's mailbox, but that `receive` has not returned yet.
-        self.taken_messages: collections.deque[dict[str, Any]] = collections.deque()
 
     def acting_as(self, agent: str, token: str | None) -> Transport:
         return Transport(self.nodes, agent, token or self.token, self._chosen_ack, self.retry_timeout)
