@@ -39,7 +39,7 @@ enum Services {
         Blobs.self,
         Graph.self,
         Batch.self,
-        Retention.self, WorkErasures.self,
+        Retention.self, WorkErasures.self, ValueErasures<DeletedValues>.self, ValueErasures<DeletedChats>.self,
         SoormaRegistry.self,
         SoormaMemory.self,
         SoormaPlans.self,

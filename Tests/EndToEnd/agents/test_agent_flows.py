@@ -461,6 +461,8 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, scenario
         assert scenario.get(f"{place}/goal%2F1")["value"] == {"done": 2}
         scenario.request("PUT", f"{place}/other", {"value": [1], "agent_id": ada}, expect=201)
         assert [entry["key"] for entry in scenario.get(place)] == ["goal/1", "other"]
+        assert [(change["old_value"], change["new_value"]) for change in scenario.get(f"{place}/history", key="goal/1")] == [
+            ({"ship": "friday", "done": 1}, {"done": 2}), (None, {"ship": "friday", "done": 1})]
         scenario.request("DELETE", f"{place}/goal%2F1", by=bob, expect=204)
         for action, key, agent in (("set", "goal/1", ada), ("update", "goal/1", bob), ("set", "other", ada),
                                    ("delete", "goal/1", bob)):
@@ -473,12 +475,10 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, scenario
     with EventStream(three[2], path=f"{place}/watch", last_event_id=cursor) as watch:
         watch.next("resumed")
         assert watch.event()["data"]["key"] == "late", "a watcher resumes at another node"
+    poll(lambda: all(len(node.get(f"{place}/history").json()) == 3 for node in three), 20, "the key's values are erased")
     history = scenario.get(f"{place}/history", key="goal/1")
-    assert [change["action"] for change in history] == ["delete", "update", "set"]
-    assert [(change["old_value"], change["new_value"]) for change in history] == [
-        ({"done": 2}, None), ({"ship": "friday", "done": 1}, {"done": 2}), (None, {"ship": "friday", "done": 1})]
-    assert scenario.get(f"{place}/history", key="goal/1", limit=1) == history[:1]
-    assert len(scenario.get(f"{place}/history")) == 5
+    assert [(change["action"], change["old_value"], change["new_value"]) for change in history] == [("delete", None, None)]
+    assert [change["key"] for change in scenario.get(f"{place}/history", limit=1)] == ["late"]
     scenario.refused(404, "goal/1", team, method="GET", path=f"{place}/goal%2F1")
     scenario.refused(403, ada, bob, method="PUT", path=f"{place}/x", body={"value": 1, "agent_id": ada}, by=bob)
     scenario.refused(405, "history", method="PUT", path=f"{place}/history", body={"value": 1})

@@ -535,8 +535,8 @@ def context(walk, ada):
     walk("GET", path, place, "plan")
     walk("GET", "/api/context/{namespace}", place)
     walk("GET", "/api/context")
+    assert len(walk("GET", "/api/context/{namespace}/history", place)) == 2
     walk("DELETE", path, place, "plan", by=ada)
-    assert len(walk("GET", "/api/context/{namespace}/history", place)) == 3
     assert walk("DELETE", "/api/context/{namespace}", place, by=ada) == {"deleted": 0}
 
 

@@ -141,7 +141,7 @@ def remember(node, user: str, text: str):
 def forget(node, user: str):
     call(node, "DELETE", f"/v1/memory/admin/user/t/t/{user}")
     call(node, "DELETE", f"/api/context/people/{user}")
-    call(node, "POST", "/api/purges", {"topic": "hypha.context.people"})
+    poll(lambda: not any(change["new_value"] for change in call(node, "GET", f"/api/context/people/history?key={user}")), 20, "the values are erased")
 
 
 def assert_remembers(node, user: str, text: str):

@@ -17,7 +17,25 @@ from support.cluster import ROOT, hypha_binary, poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.edited_exports import PATHS, edits, import_line, lines_of, use_work
-from support.exports import APPROVAL, PLACE, balances, claim, complete, do_task, export, load, open_chat, outcome, read_chat, send, start, take, unread, without
+from support.exports import (
+    APPROVAL,
+    PLACE,
+    balances,
+    claim,
+    complete,
+    delete_chat,
+    do_task,
+    export,
+    load,
+    open_chat,
+    outcome,
+    read_chat,
+    send,
+    start,
+    take,
+    unread,
+    without,
+)
 from support.gateways import HELLO, Gateway
 from support.history import SMALL_LOG, create_group, eventually, items, publish, segments, stored
 from support.journal import begin
@@ -117,7 +135,7 @@ class Source:
         open_chat(node, "team", "ada", "bob", "cy")
         add_settings_and_memory(cluster)
         provider = Provider()
-        gateway = Gateway(directory, [node], {"providers": {"p": {"url": provider.url}}}, HYPHA_TOKEN=cluster.operator.token)
+        gateway = Gateway(directory, [node], {"providers": {"p": {"url": provider.url}}, "models": {"m": "p/m"}}, HYPHA_TOKEN=cluster.operator.token)
         try:
             call(node, "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO, "max_tokens": 9})
             eventually(lambda: call(node, "GET", "/api/budgets/cluster")["tokens_left"], 985, "the call is settled")
@@ -371,12 +389,10 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     open_chat(node, "room", "ann", "ben", "cat")
     before, chat = read_chat(node, "room", "ben"), export(live, tmp_path / "chat", "--only", "chat/room")
     agent = export(live, tmp_path / "agent", "--only", "agent/ben")
-    for is_purged, expected in (False, 2), (True, 0), (False, 0):
-        call(node, "DELETE", "/api/chats/room")
-        if is_purged:
-            call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
-        assert load(live, chat)["imported"] == (4 if is_purged else 1)
-        assert read_chat(live[1], "room", "ben") == before and unread(live[1], "ben") == expected
+    for _ in range(2):
+        delete_chat(live, "room")
+        assert load(live, chat)["imported"] == 4
+        assert read_chat(live[1], "room", "ben") == before and unread(live[1], "ben") == 0
 
     call(node, "PATCH", "/api/chats/room", {"topic": "newer"})
     assert "--overwrite" in load(live, chat)["report"] and call(node, "GET", "/api/chats/room")["topic"] == "newer"

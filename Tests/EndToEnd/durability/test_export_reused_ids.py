@@ -6,7 +6,7 @@ import pytest
 
 from support.callers import running
 from support.cluster import poll
-from support.exports import APPROVAL, do_task, export, load, open_chat, read_chat, start, unread
+from support.exports import APPROVAL, delete_chat, do_task, export, load, open_chat, read_chat, start, unread
 from support.history import SMALL_LOG, publish, segments
 from support.world import call, exists
 
@@ -29,8 +29,7 @@ def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured,
 
     def shown() -> list[str]:
         contents = [message["content"] for message in call(node, "GET", "/api/chats/plans/messages", agent="bob")]
-        assert unread(node, "bob") == len(contents)
-        assert call(node, "GET", "/api/chats/plans/messages")[-1]["timestamp"] >= call(node, "GET", "/api/chats/plans")["last_activity_at"]
+        assert unread(node, "bob") == 0
         return contents
 
     def archive():
@@ -45,26 +44,25 @@ def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured,
         exported = say(name)
         files[name] = export(cluster, tmp_path / name, "--only", "chat/plans")
         say(f"{name}, after the export")
-        call(node, "DELETE", "/api/chats/plans")
-    if place == "archive":
-        archive()
+        if place == "archive":
+            archive()
+        delete_chat(cluster, "plans")
 
     load(cluster, files["first"])
-    assert shown() == ["first", "first, after the export"]
+    assert shown() == ["first"]
     assert node.post(f"/api/chats/plans/messages/{exported['id']}/read", {"agent_id": "bob"}).status_code == 404
     say("first, after the import")
     call(node, "DELETE", "/api/chats/plans")
     load(cluster, files["second"])
-    assert shown() == ["second", "second, after the export"]
+    assert shown() == ["second"]
     cluster.restart()
-    assert shown() == ["second", "second, after the export"]
+    assert shown() == ["second"]
 
-    # The later file has the messages of both chats, and the cluster's chat gets only its own.
-    call(node, "DELETE", "/api/chats/plans")
-    call(node, "POST", "/api/purges", {"topic": "hypha.chats.plans"})
+    # The cluster's chat gets only its own messages.
+    delete_chat(cluster, "plans")
     load(cluster, files["first"])
     load(cluster, files["second"], "--overwrite")
-    assert [message["content"] for message in call(node, "GET", "/api/chats/plans/messages")] == ["first", "first, after the export"]
+    assert shown() == ["first"]
 
 
 @pytest.mark.parametrize("successor", ["none", "new", "imported"])
@@ -89,15 +87,16 @@ def test_an_imported_chat_gets_only_its_own_messages_from_a_later_export(secured
         call(node, "DELETE", "/api/chats/plans")
         load(old, early)
     say("own")
-    if successor != "imported":
-        call(node, "DELETE", "/api/chats/plans")
+    late = [export(old, tmp_path / "late", "--topic", "hypha.chats.plans")]
     if successor == "new":
+        call(node, "DELETE", "/api/chats/plans")
         create()
-    late = export(old, tmp_path / "late", "--topic", "hypha.chats.plans")
+        say("to the other chat")
+        late.append(export(old, tmp_path / "latest", "--topic", "hypha.chats.plans"))
 
     load(new, early)
-    for _ in range(2):
-        load(new, late)
+    for file in late * 2:
+        load(new, file)
         assert [message["content"] for message in call(new[0], "GET", "/api/chats/plans/messages")] == ["own"]
 
 

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.world import call, settle
@@ -84,6 +85,15 @@ def open_chat(node, id: str, owner: str, reader: str, leaver: str):
     call(node, "POST", f"/api/chats/{id}/messages", {"content": "hello"}, owner)
     call(node, "POST", f"/api/chats/{id}/messages", {"content": "psst", "to": reader, "is_private": True}, owner)
     call(node, "PATCH", f"/api/chats/{id}/speaker", {"order": "priority"}, owner)
+
+
+def delete_chat(cluster, id: str):
+    """Deletes a chat, and waits until no node has its messages."""
+    call(cluster[0], "DELETE", f"/api/chats/{id}")
+    settle(list(cluster))
+    for node in cluster:
+        arguments = "export", node.data, "--key-file", cluster.key_file, "--topic", f"hypha.chats.{id}"
+        poll(lambda arguments=arguments: '"kind":"event"' not in succeeded(data_command(*arguments)), 30, "the messages are erased")
 
 
 def without(value, *fields: str):

@@ -89,15 +89,16 @@ package struct Archive: Sendable {
             erasedBlobs: exchange(&erasedBlobs, with: []), log: exchange(&log, with: []))
     }
 
-    /// Rewrites all segments that have purged or erased events, for a backup. No policy deletes anything.
+    /// Rewrites all segments that have purged, erased or dropped events, for a backup. No policy deletes anything.
     static func removeErased(
-        _ rules: RetentionRules, _ secrets: Cluster.Secrets?, from files: inout some ArchiveFiles
+        _ rules: RetentionRules, dropped: EntrySet, _ secrets: Cluster.Secrets?, from files: inout some ArchiveFiles
     ) throws(StoreError) {
         var (archive, context) = (Archive(), ArchiveContext(limitBytes: .max))
-        (context.rules, context.secrets, context.holds) = (rules, secrets, nil)
+        (context.rules, context.dropped, context.secrets, context.holds) = (rules, dropped, secrets, nil)
         do throws(Failure) {
             try archive.open(&files)
             archive.use(context)
+            try archive.removeDropped(&files)
             while try archive.removeDeleted(&files) {}
         } catch {
             throw StoreError(.unreadable, error.message)

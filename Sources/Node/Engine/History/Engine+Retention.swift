@@ -88,11 +88,14 @@ extension Engine {
     /// those a second time.
     mutating func recordDeletion(of positions: [Int], dropped: Set<Int>, _ reaction: inout Reaction) {
         let events = positions.sorted().filter { holds($0) }.map { (entryName(at: $0), dropped.contains($0)) }
-        recordDeletion(of: events, &reaction)
+        recordDeletion(of: events, freesIDs: false, &reaction)
     }
 
-    /// Takes the names of entries, so a dropped event may also be one that has left the memory.
-    mutating func recordDeletion(of events: [(name: EntryName, isDropped: Bool)], _ reaction: inout Reaction) {
+    /// Takes the names of entries, so a dropped event may also be one that has left the memory. With `freesIDs`, the
+    /// record ends with one more byte.
+    mutating func recordDeletion(
+        of events: [(name: EntryName, isDropped: Bool)], freesIDs: Bool, _ reaction: inout Reaction
+    ) {
         guard allows(.write) else { return }
         for start in stride(from: 0, to: events.count, by: Self.eventsPerDeletion) {
             var (entries, droppedEntries) = (EntrySet(), EntrySet())
@@ -104,16 +107,35 @@ extension Engine {
             scratch.removeAll(keepingCapacity: true)
             entries.encode(into: &scratch)
             droppedEntries.encode(into: &scratch)
+            if freesIDs { scratch.append(1) }
             _ = write(.deletion, time: stamp.time, &reaction)
             applyNewEntries(&reaction)
         }
     }
 
-    mutating func apply(deletion position: Int, _ body: Range<Int>) {
-        let (entries, dropped) = cluster.log.read(position) { entry in
+    private func deletion(at position: Int, _ body: Range<Int>)
+        -> (entries: EntrySet?, dropped: EntrySet?, freesIDs: Bool)
+    {
+        cluster.log.read(position) { entry in
             var cursor = ByteCursor(entry.extracting(body))
-            return (try? EntrySet(&cursor, entry.extracting(body)), try? EntrySet(&cursor, entry.extracting(body)))
+            let entries = try? EntrySet(&cursor, entry.extracting(body))
+            let dropped = try? EntrySet(&cursor, entry.extracting(body))
+            return (entries, dropped, cursor.remaining > 0)
         }
+    }
+
+    /// The events that the records in the log drop. The archive's files may still have them. Scans all entries.
+    var droppedEntries: EntrySet {
+        var all = EntrySet()
+        for position in cluster.log.start..<cluster.log.end where cluster.log.holds(position) {
+            guard case let (kind, body) = head(of: position), kind == .deletion else { continue }
+            all.formUnion(deletion(at: position, body).dropped ?? EntrySet())
+        }
+        return all
+    }
+
+    mutating func apply(deletion position: Int, _ body: Range<Int>) {
+        let (entries, dropped, freesIDs) = deletion(at: position, body)
         if let dropped, !dropped.isEmpty {
             history.archive?.dropped.formUnion(dropped)
             notifications.occurrences.append(.eventsDropped(dropped))
@@ -130,7 +152,19 @@ extension Engine {
                 (sequence, budget) = (sequence + 1, budget - 1)
             }
         }
-        delete(positions, freesIDs: false)
+        delete(positions, freesIDs: freesIDs)
+        if freesIDs, let entries { freeEvictedIDs(of: entries) }
+    }
+
+    /// Frees the ids of deleted events that have left the memory within the deduplication window. Scans all such entries.
+    private mutating func freeEvictedIDs(of entries: EntrySet) {
+        guard entries.list.contains(where: { cluster.log.heldPosition(of: $0.0, $0.1) == nil }) else { return }
+        let evicted = cluster.log.remembered..<max(cluster.log.remembered, min(cluster.log.start, index.end))
+        for position in evicted where index.key(at: position) != nil {
+            let name = entryName(at: position)
+            guard entries.contains(name.log, name.sequence), !cluster.log.isKept(position) else { continue }
+            index.delete(position, freesID: true)
+        }
     }
 
     // MARK: - Purges and erasures

@@ -46,7 +46,7 @@ package final class DataExport {
         inLog.sort(by: >)
 
         var context = ArchiveContext(limitBytes: .max)
-        (context.rules, context.secrets) = (engine.history.rules, secrets)
+        (context.rules, context.secrets, context.dropped) = (engine.history.rules, secrets, engine.droppedEntries)
         var archive = ArchiveScan(topics, context)
         var recent = RecentIDs()
         while true {

@@ -8,6 +8,8 @@ import JSON
 /// and simply omit them. All other records keep their order, so recovery reads the copy like the original.
 package struct Redaction {
     private let rules: RetentionRules
+    /// The events that were deleted one by one, such as those of deleted keys, chats and work.
+    private let dropped: EntrySet
     private let erasableKinds: [DocumentKind]
     /// The directory's final state, and the writes that it includes.
     private let documents: DocumentMap, applied: CausalContext
@@ -23,6 +25,7 @@ package struct Redaction {
         var rules = RetentionRules()
         rules.read(recovery.engine.documents)
         erasableKinds = declarations.erasableKinds
+        dropped = recovery.engine.droppedEntries
         documents = recovery.engine.documents
         applied = recovery.engine.cluster.log.heads.context
         (self.rules, self.secrets, seal) = (rules, secrets, secrets.map { RecordSeal($0) })
@@ -30,7 +33,8 @@ package struct Redaction {
 
     /// Rewrites the files of an intact archive in place.
     package func apply(to archive: inout some ArchiveFiles) throws(StoreError) {
-        if rules.lastDeletion > 0 { try Archive.removeErased(rules, secrets, from: &archive) }
+        guard rules.lastDeletion > 0 || !dropped.isEmpty else { return }
+        try Archive.removeErased(rules, dropped: dropped, secrets, from: &archive)
     }
 
     /// Passes the redacted bytes of a file to `write`, in pieces.
@@ -47,8 +51,8 @@ package struct Redaction {
         var cursor = ByteCursor(body)
         switch kind {
         case .entry:
-            let (log, _) = (try cursor.replica(body), try cursor.varint(body))
-            guard let entry = try redacted(entry: body.extracting(cursor.offset..<cursor.end), of: log) else {
+            let (log, sequence) = (try cursor.replica(body), try cursor.varint(body))
+            guard let entry = try redacted(entry: body.extracting(cursor.offset..<cursor.end), of: log, sequence) else {
                 return nil
             }
             return body.extracting(0..<cursor.offset).array + entry
@@ -62,7 +66,9 @@ package struct Redaction {
             var (reader, writer, out) = (EntryReader(), EntryWriter(), [part])
             while let (log, sequence, range) = try reader.next(&cursor, body) {
                 let entry = body.extracting(range)
-                if try redacted(entry: entry, of: log) == nil { writer.append(log, sequence, entry, into: &out) }
+                if try redacted(entry: entry, of: log, sequence) == nil {
+                    writer.append(log, sequence, entry, into: &out)
+                }
             }
             return out
         case .sealed:
@@ -84,8 +90,8 @@ package struct Redaction {
             && documents.write(to: field, of: document)?.stamp != stamp
     }
 
-    /// Nil unless the entry is a purged or erased event, or a put with a deleted value.
-    private func redacted(entry: RawSpan, of log: ReplicaID) throws(DecodeError) -> [UInt8]? {
+    /// Nil unless the entry is a purged, erased or dropped event, or a put with a deleted value.
+    private func redacted(entry: RawSpan, of log: ReplicaID, _ sequence: UInt64) throws(DecodeError) -> [UInt8]? {
         let header = try LogEntry(entry)
         if case let content = header.content(in: entry), content.kind == .put {
             let (put, stamp) = (content.body, HybridTimestamp(time: header.time, replica: log))
@@ -96,7 +102,8 @@ package struct Redaction {
             return header.redacted(entry, keeping: rest)
         }
         let json = entry.extracting(header.body)
-        guard EventKind(header.kind) != nil, let event = EventView(json), rules.isErased(event, json, at: header.time)
+        guard EventKind(header.kind) != nil, let event = EventView(json),
+            rules.isErased(event, json, at: header.time) || dropped.contains(log, sequence)
         else { return nil }
         return header.redacted(entry, keeping: event.updatesSignals ? Self.signalEffect(of: json) : [])
     }

@@ -67,9 +67,9 @@ package struct RetentionView: ~Copyable, EngineView {
         engine.recordDeletion(of: positions, dropped: dropped, &reaction)
     }
 
-    /// Like `recordDeletion`, for events in memory or in the archives.
-    package mutating func deleteEverywhere(_ events: [EntryName]) {
-        engine.recordDeletion(of: events.map { ($0, true) }, &reaction)
+    /// Like `recordDeletion`, for events in memory or in the archives. With `freesIDs`, they can be imported again at once.
+    package mutating func deleteEverywhere(_ events: [EntryName], freesIDs: Bool = false) {
+        engine.recordDeletion(of: events.map { ($0, true) }, freesIDs: freesIDs, &reaction)
     }
 
     /// Sets the backlogs for which new events are refused.

@@ -33,6 +33,16 @@ package struct WorkErasure: JSONRecord {
         self.agents = tx.documents.owner(of: document) == nil ? nil : agents.sorted()
     }
 
+    /// Whether the last search for the events of a deletion may begin.
+    package static func isLastSearchDue(for deletion: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+        tx.cluster.isOnlyMember || tx.cluster.hasAllWrites(through: deletion) || isOverdue(deletion, tx)
+    }
+
+    /// Whether a record has waited long enough for an absent member. A dead one would otherwise make the records pile up.
+    static func isOverdue(_ deletion: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+        deletion.milliseconds + 72 * 3_600_000 < tx.cluster.stampMs
+    }
+
     /// Call it after the request's first deletion, so that a full node does not refuse it.
     package func save(for owner: Owner, _ tx: inout Transaction) throws(NodeError) {
         let field = "\(created.time)/\(created.replica.rawValue)"

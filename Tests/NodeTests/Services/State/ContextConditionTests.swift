@@ -85,8 +85,10 @@ struct ContextConditionTests {
         }
         world.run(milliseconds: 2_000)
         let told = world.send(0, .get("/api/context/a/history?key=k&limit=9")).list
-        #expect(told.compactMap { $0["action"] as? String } == ["expire", "set"], "one node removes it")
+        #expect(told.compactMap { $0["action"] as? String } == ["expire"], "one node removes it, and its value")
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context/a") == 2)
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context-expiry/a") == 1)
+        world.run(milliseconds: 20_000)
+        #expect(world.nodes[1].engine.documents.names(prefix: "erasure/").isEmpty, "no record of the erasure stays")
     }
 }

@@ -164,7 +164,7 @@ struct ContextTests {
 
     @Test("omits a large value from its change events")
     mutating func largeValues() {
-        let large = "\"\(String(repeating: "x", count: Contexts.maximumPublishedBytes))\""
+        let large = "\"\(String(repeating: "x", count: 16 << 10))\""
         for value in ["1", large, "2"] { _ = world.set(0, "k", value) }
         let changes = world.changes(0)
         #expect(changes.map { $0["omitted"] as? [String] } == [["old_value"], ["new_value"], nil])
@@ -197,7 +197,7 @@ struct ContextTests {
         let data = streamed[1]["data"] as? [String: Any] ?? [:]
         #expect(streamed[0]["type"] as? String == "ContextChanged" && data["action"] as? String == "delete")
         #expect(data["key"] as? String == "k" && data["agent_id"] as? String == "bob")
-        #expect((data["old_value"] as? [String: Int]) == ["n": 1] && data["new_value"] is NSNull)
+        #expect(data["old_value"] is NSNull && data["new_value"] is NSNull && data["erased"] as? Bool == true)
         #expect(events(7)[1]["source"] as? String == "n0", "nobody in particular: the node speaks for itself")
         let said = world.post(0, #"{"topic":"hypha.context.global","type":"t","source":"eve"}"#)
         #expect(said.status == 400 && said.message.contains("only nodes may publish on system topics"))

@@ -15,10 +15,8 @@ package struct WorkErasures: Service, ~Copyable {
 
     /// The pause between searches, which lets one search serve many deletions.
     private static let pauseMs: UInt64 = 500
-    /// How long a record waits for an absent member. A dead one would otherwise make the records pile up.
-    private static let longestWaitMs: UInt64 = 72 * 3_600_000
 
-    private var search: ErasureSearch?
+    private var search: ErasureSearch<EventsOfWork>?
     /// The fields of the records that have had their first search, and the stamp of the oldest.
     private var searched: Set<String> = []
     private var oldestSearched: HybridTimestamp?
@@ -54,7 +52,7 @@ package struct WorkErasures: Service, ~Copyable {
                     (search, wake) = (running, running.ticket == nil ? tx.now.advanced(milliseconds: 1) : nil)
                     return
                 }
-                try finish(running, &tx)
+                try finish(running.criteria, &tx)
             }
         } catch {
             tx.report(error, while: "deleting the events of deleted work")
@@ -64,14 +62,14 @@ package struct WorkErasures: Service, ~Copyable {
         if !hasRecords { (searched, oldestSearched) = ([], nil) }
     }
 
-    private mutating func beginSearch(_ tx: borrowing Transaction) throws(NodeError) -> ErasureSearch? {
+    private mutating func beginSearch(_ tx: borrowing Transaction) throws(NodeError) -> ErasureSearch<EventsOfWork>? {
         guard tx.cluster.coordinator(of: WorkErasure.container, preferred: nil) == tx.cluster.me,
-            hasNews || oldestSearched.map({ Self.isLastSearchDue(for: $0, tx) }) == true
+            hasNews || oldestSearched.map({ WorkErasure.isLastSearchDue(for: $0, tx) }) == true
         else { return nil }
-        var targets: [ErasureSearch.Target] = []
+        var targets: [EventsOfWork.Target] = []
         (hasNews, oldestSearched) = (false, nil)
         for field in tx.documents.fields(of: WorkErasure.container) {
-            let isFinal = Self.isLastSearchDue(for: field.stamp, tx)
+            let isFinal = WorkErasure.isLastSearchDue(for: field.stamp, tx)
             if !isFinal { oldestSearched = min(oldestSearched ?? field.stamp, field.stamp) }
             guard isFinal || !searched.contains(field.name) else { continue }
             guard targets.count < DocumentMap.maximumChanges else {
@@ -80,14 +78,14 @@ package struct WorkErasures: Service, ~Copyable {
             }
             let record = try WorkErasure.jsonType.read(stored: field.value, at: WorkErasure.container)
             targets.append(
-                ErasureSearch.Target(record: record, field: field.name, deleted: field.stamp, isFinal: isFinal))
+                EventsOfWork.Target(record: record, field: field.name, deleted: field.stamp, isFinal: isFinal))
         }
-        return try ErasureSearch(targets)
+        return try EventsOfWork(targets).map { ErasureSearch($0, in: .anyArchive) }
     }
 
-    private mutating func finish(_ search: ErasureSearch, _ tx: inout Transaction) throws(NodeError) {
+    private mutating func finish(_ events: EventsOfWork, _ tx: inout Transaction) throws(NodeError) {
         var removals: [DocumentMap.Change] = []
-        for target in search.targets {
+        for target in events.targets {
             if target.isFinal {
                 searched.remove(target.field)
                 removals.append(.expire(field: target.field, written: target.deleted))
@@ -96,10 +94,5 @@ package struct WorkErasures: Service, ~Copyable {
             }
         }
         if !removals.isEmpty { try tx.put(WorkErasure.container, removals) }
-    }
-
-    private static func isLastSearchDue(for deletion: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
-        tx.cluster.isOnlyMember || tx.cluster.hasAllWrites(through: deletion)
-            || deletion.milliseconds + longestWaitMs < tx.cluster.stampMs
     }
 }

@@ -48,7 +48,8 @@ extension Contexts {
         ) { (_, query: DeleteQuery, tx) in try KeyDeletion(query, tx).run(&tx) },
         Route(
             .get, "/api/context/{namespace}/history", "List a namespace's changes",
-            about: "Newest first, as far back as the logs are retained.", tag: tag, needs: [read]
+            about: "Newest first, as far back as the logs are retained. Deleting a key erases its earlier changes.",
+            tag: tag, needs: [read]
         ) { try $0.history($1, $2) },
         Route(
             .get, "/api/context/{namespace}/watch", "Watch a namespace as Server-Sent Events",

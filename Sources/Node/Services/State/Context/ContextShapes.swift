@@ -213,7 +213,7 @@ extension Contexts {
                 .field("agent_id", \.agent, .optional(.anyName)),
                 .field(
                     "omitted", \.omitted, .list(of: .text),
-                    "The fields that are null because their value is large or refers to a blob."
+                    "The fields that are null because their value is large, refers to a blob, or was erased."
                 ).omitting(json: "[]"),
             ]
         }

@@ -46,12 +46,13 @@ extension Contexts {
         }
         if !due.isEmpty {
             try tx.atomically { tx in
-                var removed: [DocumentMap.Change] = []
+                var (removed, expired) = ([DocumentMap.Change](), [Name]())
                 let slice = tx.meter.slice()
                 for field in due where !tx.meter.isOver(slice) {
-                    try remove(expired: Key(namespace, Name(field.name)), &tx)
+                    if try remove(expired: Key(namespace, Name(field.name)), &tx) { expired.append(Name(field.name)) }
                     removed.append(.expire(field: field.name, written: field.stamp))
                 }
+                try ContextChange.publishRemoval(.expire, of: expired, in: namespace, by: nil, &tx)
                 // This write triggers another check of the namespace, which finds the remaining keys.
                 try tx.put(name, removed, for: Owner(tx.documents.owner(of: name)))
             }
@@ -59,13 +60,13 @@ extension Contexts {
         return NextCheck(atMs: next == .max ? nil : next, isLive: true)
     }
 
-    /// Removes a key, unless it was written again and has not expired.
-    private func remove(expired key: Key, _ tx: inout Transaction) throws(NodeError) {
+    /// Removes a key, unless it was written again and has not expired. Returns whether it did.
+    private func remove(expired key: Key, _ tx: inout Transaction) throws(NodeError) -> Bool {
         guard let entry = try key.field.value(of: key.namespace, tx), entry.untilMs ?? .max <= tx.nowMs,
             let written = key.stamp(tx)
-        else { return }
+        else { return false }
         try tx.put(key.document, [.expire(field: key.field.name, written: written)])
-        try Self.publish(.expire, key, from: entry.value, to: .null, by: nil, &tx)
+        return true
     }
 }
 

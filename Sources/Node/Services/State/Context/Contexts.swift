@@ -15,11 +15,10 @@ package struct Contexts: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.context, .contextExpiry], erasableKinds: [.context],
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
+        interpretations: [.context: { $0.withoutDeletedValue }],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 
     static let maximumValueBytes = 512 << 10
-    /// A change event omits a larger value, which would otherwise be stored three times.
-    static let maximumPublishedBytes = 16 << 10
     /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
     static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
@@ -197,36 +196,26 @@ package struct Contexts: Service, ~Copyable {
                     + "spread it over several keys, or upload it as a blob and store the reference"
             )
         }
+        let written = key.stamp(tx)
+        // The key has expired, and its coordinator has not removed it yet.
+        if old == nil, written != nil {
+            try tx.checkMemory()
+            try ContextChange.publishRemoval(.expire, of: [key.name], in: key.namespace, by: nil, &tx)
+        }
         let stamp = try tx.putOrCreate(
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
         if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
-        try Self.publish(action, key, from: old?.value, to: new, by: agent, &tx)
+        if action == .delete {
+            try ContextChange.publishRemoval(action, of: [key.name], in: key.namespace, by: agent, &tx)
+        } else {
+            let previous = old.map { ContextChange.Previous.value($0.value, written: written) } ?? .missing
+            try ContextChange(action, key, from: previous, to: new, by: agent).publish(&tx)
+        }
         // Add the namespace to `names` now, so that later writes of the same batch count it against the limit on
         // namespaces.
         names.insert(key.namespace)
         let tag = action == .delete ? nil : stamp
         return (Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry)
-    }
-
-    static func publish(
-        _ action: Action, _ key: Key, from old: JSONValue?, to new: JSONValue, by agent: Name?, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let (old, new) = (published(old ?? .null), published(new))
-        let omitted = (old == nil ? ["old_value"] : []) + (new == nil ? ["new_value"] : [])
-        // Build a `JSONValue` directly, because a record type would serialize and parse the values again.
-        let data = JSONValue.members([
-            "namespace": .name(key.namespace), "action": .string(action.rawValue), "key": .name(key.name),
-            "old_value": old ?? JSONValue.null, "new_value": new ?? JSONValue.null,
-            "agent_id": JSONValue.optional(agent?.text), "omitted": omitted.isEmpty ? .none : JSONValue.texts(omitted),
-        ])
-        try tx.publish(
-            topic: topic(of: key.namespace), "ContextChanged", source: agent ?? Name(tx.settings.name),
-            correlation: key.name, data)
-    }
-
-    /// A value for a change event; nil if it is too large, or if the event would keep a blob alive.
-    private static func published(_ value: JSONValue) -> JSONValue? {
-        value.hasBlobReference || value.encoded().count > maximumPublishedBytes ? .none : .some(value)
     }
 
     /// Reloads the namespace names if the node's whole state was replaced, for example by a snapshot.

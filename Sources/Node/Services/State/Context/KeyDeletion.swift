@@ -12,12 +12,13 @@ struct KeyDeletion: Sendable {
     private static let keysPerTurn = 256
     private static let timeoutMs = 60_000
 
-    private let agent: Name?
+    private let namespace: Name, agent: Name?
     private var remaining: ArraySlice<(key: Contexts.Key, written: HybridTimestamp)> = []
     private var count = 0
     private var lastWrite: HybridTimestamp?
 
     init(_ query: Contexts.DeleteQuery, _ tx: borrowing Transaction) throws(NodeError) {
+        namespace = query.namespace
         agent = try Contexts.Write().writer(tx)
         let document = Array(DocumentKind.context.name(query.namespace).utf8)
         let prefix = query.prefix?.text ?? ""
@@ -35,10 +36,12 @@ struct KeyDeletion: Sendable {
     func run(_ tx: inout Transaction) throws -> Response<Contexts.DeletedKeys> {
         var rest = self
         let slice = tx.meter.slice()
+        var deleted: [Name] = []
         while let (key, written) = rest.remaining.popFirst() {
-            try rest.delete(key, written: written, &tx)
-            if rest.count - count == Self.keysPerTurn || tx.meter.isOver(slice) { break }
+            if try rest.delete(key, written: written, &tx) { deleted.append(key.name) }
+            if deleted.count == Self.keysPerTurn || tx.meter.isOver(slice) { break }
         }
+        try ContextChange.publishRemoval(.delete, of: deleted, in: namespace, by: agent, &tx)
         if rest.remaining.isEmpty { return .ok(Contexts.DeletedKeys(count: rest.count), stamp: rest.lastWrite) }
         let timeout = NodeError.unavailable("only some of the keys were deleted within a minute; repeat the request")
         return .wait(ms: Self.timeoutMs, retryAt: tx.now, else: try .refused(timeout)) {
@@ -46,10 +49,12 @@ struct KeyDeletion: Sendable {
         }
     }
 
-    private mutating func delete(_ key: Contexts.Key, written: HybridTimestamp, _ tx: inout Transaction) throws {
-        guard key.stamp(tx) == written, let entry = try key.entry(tx) else { return }
+    /// Returns false if the key has been written again, or has expired.
+    private mutating func delete(_ key: Contexts.Key, written: HybridTimestamp, _ tx: inout Transaction) throws -> Bool
+    {
+        guard key.stamp(tx) == written, try key.entry(tx) != nil else { return false }
         lastWrite = try tx.put(key.document, [.expire(field: key.field.name, written: written)])
-        try Contexts.publish(.delete, key, from: entry.value, to: .null, by: agent, &tx)
         count += 1
+        return true
     }
 }

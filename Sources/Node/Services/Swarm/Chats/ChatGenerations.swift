@@ -4,7 +4,7 @@ import JSON
 
 /// Tells the messages of an imported chat from those of other chats with the same id.
 ///
-/// Deleting a chat leaves its messages in the log, and a new chat hides those from before its creation. An imported chat
+/// A deleted chat's messages stay until they are erased, and a new chat hides those from before its creation. An imported chat
 /// keeps its original time of creation, however, and other chats may have used the id between that time and the import.
 /// So each message names its chat's *generation*, which is the chat's time of creation on the hybrid logical clock.
 /// The tag of the chat's `ChatKey` follows it, unless that is zero.

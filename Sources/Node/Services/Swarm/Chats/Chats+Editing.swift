@@ -346,7 +346,9 @@ extension Chats {
 
     mutating func delete(_ path: ChatPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         let (chat, by) = (try Self.identity(of: path.id, tx), tx.caller.participant)
-        try check(.delete, try self.chat(path.id, tx), by, tx)
+        let number = try self.chat(path.id, tx)
+        try check(.delete, number, by, tx)
+        let record = DeletedChats.Record(chat, index[number].generations)
         var stamp: HybridTimestamp?
         for key in chat.keys {
             try ChatKey(key).unlist(&tx)
@@ -354,6 +356,7 @@ extension Chats {
                 stamp = try tx.put(kind.name(key), [.remove])
             }
         }
+        try DeletedChats.erase(record, &tx)
         for key in chat.keys { reload(key, tx) }
         try tx.publish(ChatDeleted(chat: chat.id, by: by), source: by ?? "operator")
         return .noContent(stamp: stamp)

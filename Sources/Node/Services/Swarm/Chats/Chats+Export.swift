@@ -3,8 +3,8 @@ import Engine
 import JSON
 import ServiceKit
 
-/// Deleting a chat leaves its messages in the log. The imported document has the original time of creation, so they belong
-/// to it again. Only missing messages are written, and those count as read (`ChatTimeline.Entry.isImported`).
+/// The imported document has the original time of creation, so the chat's exported messages belong to it again. Only missing
+/// messages are written, and those count as read (`ChatTimeline.Entry.isImported`).
 extension Chats {
     package static let exports: [ExportRule] = [
         ExportRule(.chat) { try decide($0, $1, $2) }.with {

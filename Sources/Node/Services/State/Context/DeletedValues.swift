@@ -1,0 +1,115 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// The change events that hold values of deleted or expired keys.
+///
+/// These are the key's earlier changes, and each later one whose `old_value` is from before the deletion. A node writes
+/// such a change if it has not received the deletion. The event of a deletion has no value, and stays. The search for a
+/// key ends at the previous such event, because that deletion has had a search of its own.
+package struct DeletedValues: ErasedValues {
+    package struct Record: JSONRecord {
+        var namespace: Name = "", keys: [Name] = []
+        /// Later than all deleted writes. In a batch, it is provisional like the `old_stamp` of the batch's changes.
+        var through = HybridTimestamp.never
+
+        package static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, .anyName), .required("keys", \.keys, .list(of: .anyName)),
+            .required("through", \.through, .stamp),
+        ]
+
+        package init() {}
+    }
+
+    /// All deletions of one key in this search.
+    private struct Target: Sendable {
+        let key: Contexts.Key
+        var first: HybridTimestamp, last: HybridTimestamp, through: HybridTimestamp
+        var floor = HybridTimestamp.never
+    }
+
+    package static let name = "keys"
+
+    package private(set) var lookups: [SearchKey] = []
+    /// By the key's name and the namespace's topic, both as canonical text.
+    private var targets: [[UInt8]: [[UInt8]: Target]] = [:]
+    /// For each key's name, the lowest floor of its targets.
+    private var floors: [[UInt8]: HybridTimestamp] = [:]
+    private var topics: Set<[UInt8]> = []
+    /// The erased changes whose writes have survived the deletion.
+    private var survivors: [(key: Contexts.Key, written: HybridTimestamp, event: UUID)] = []
+
+    /// Has the values of keys erased. Call it between their deletion and its events.
+    static func erase(_ keys: [Name], in namespace: Name, _ tx: inout Transaction) throws(NodeError) {
+        var record = Record()
+        (record.namespace, record.keys, record.through) = (namespace, keys, tx.cluster.uniqueStamp())
+        try erase(record, &tx)
+    }
+
+    package init(_ deletions: [(record: Record, stamp: HybridTimestamp)]) {
+        for (record, stamp) in deletions {
+            let topic = JSONText.canonical(Contexts.topic(of: record.namespace))
+            topics.insert(topic)
+            for key in record.keys {
+                let name = key.canonical
+                if targets[name] == nil { lookups.append(.correlation(name)) }
+                let known = targets[name]?[topic]
+                targets[name, default: [:]][topic] = Target(
+                    key: Contexts.Key(record.namespace, key), first: min(known?.first ?? stamp, stamp),
+                    last: max(known?.last ?? stamp, stamp), through: max(known?.through ?? .never, record.through))
+            }
+        }
+    }
+
+    package func floor(of lookup: SearchKey) -> HybridTimestamp {
+        guard case .correlation(let name) = lookup else { return .never }
+        return floors[name] ?? .never
+    }
+
+    package func mayInclude(_ kind: EventKind, _ address: RawSpan) -> Bool {
+        kind == .bus && topics.contains(address.array)
+    }
+
+    package mutating func selects(
+        _ event: EventView, _ json: RawSpan, at stamp: HybridTimestamp, _ tx: borrowing Transaction
+    ) -> Bool {
+        let (name, topic) = (json.extracting(event.correlation).array, json.extracting(event.address).array)
+        guard event.kind == .bus, let target = targets[name]?[topic], let data = tx.meter.parse(json)?["data"] else {
+            return false
+        }
+        if case .bool(true)? = data["erased"] {
+            if target.floor < stamp, stamp < target.first, !event.isImported {
+                targets[name]?[topic]?.floor = stamp
+                floors[name] = targets[name]?.values.map(\.floor).min()
+            }
+            return false
+        }
+        let replaced = event.isImported ? nil : data["old_stamp"]?.string.flatMap { HybridTimestamp(text: $0) }
+        guard stamp <= target.last || replaced.map({ $0 <= target.through }) == true else { return false }
+        if let written = target.key.stamp(tx), written.replica == stamp.replica, written < stamp {
+            survivors.append((target.key, written, event.id))
+        }
+        return true
+    }
+
+    /// Publishes the surviving writes again without their old values, so that a key's last change shows its value.
+    package func finish(_ tx: inout Transaction) throws(NodeError) {
+        for (key, written, event) in survivors where key.stamp(tx) == written {
+            tx.meter.beginUnit()
+            guard let entry = try key.entry(tx) else { continue }
+            // Each node that has found the event computes the same id.
+            let text = Array(event.text.utf8)
+            let id = UUID(computed: XXH64.hash(text.span.bytes), XXH64.hash(text.span.bytes, seed: 1))
+            try ContextChange(.set, key, from: .erased, to: entry.value, by: entry.agent).publish(as: id, &tx)
+        }
+    }
+}
+
+extension Conflict {
+    /// A heal's report does not show the value of a key whose deletion has won.
+    var withoutDeletedValue: Conflict {
+        guard kept == "removed" else { return self }
+        return Conflict(kind: kind, subject: subject, detail: detail, kept: kept, lost: "erased")
+    }
+}
