@@ -71,6 +71,7 @@ let features: [Target] = [
     service("Context", in: "State", uses: ["Search"]),
     service("Graph", in: "State"),
     service("Batch", in: "State", uses: ["Context", "Graph", "Events"]),
+    service("Conversations", in: "State", uses: ["Context", "Batch", "Work"]),
     service("Blobs", in: "State"),
     module(
         "Work", "Services/Work", uses: kit + ["Access", "Accounts", "Spending", "ModelAPI"], excluding: ["Accounts"]),

@@ -161,6 +161,7 @@ nav:
           - reference/configuration.md
           - reference/nodes.md
           - reference/access.md
+          - reference/ownership.md
           - reference/storage.md
           - reference/export.md
           - reference/retention.md

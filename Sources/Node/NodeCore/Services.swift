@@ -39,6 +39,7 @@ enum Services {
         Blobs.self,
         Graph.self,
         Batch.self,
+        Conversations.self,
         Retention.self, WorkErasures.self, ValueErasures<DeletedValues>.self, ValueErasures<DeletedChats>.self,
         SoormaRegistry.self,
         SoormaMemory.self,

@@ -153,6 +153,7 @@ extension Queues {
         let sponsorship = try group(name).sponsorship
         let endsSponsorship = sponsorship == .lapsed || sponsorship != .unneeded && tx.caller.isOperator
         guard let wanted, wanted != options.whenFull || endsSponsorship else { return nil }
+        try checkIsCreator(of: name, tx)
         options.whenFull = try whenFull(wanted, for: name, filter, tx)
         let stamp = try tx.put(Self.document(name), Self.storing(options, of: name, tx))
         readGroup(name, &tx)
