@@ -5,18 +5,10 @@
 package enum ClusterFeature: Sendable {
     /// Tasks, executions and queue groups are closed to callers that have no part in them.
     case ownedWork
-    /// Deleting a context key or a chat erases its earlier values.
+    /// A deletion of events frees their ids, so that erased values can be imported again.
     case erasedValues
-    /// A chat refuses a message whose processor does not answer.
-    case refusingProcessors
-    /// An answer names the question that its author has seen.
-    case boundAnswers
-    /// The SDKs' default leases of direct messages and queue jobs.
+    /// The coordinator of a mailbox grants all its leases, and peers renew each other's queue jobs.
     case leasedDeliveries
-    /// A reader's position in a chat records which messages it was given.
-    case exactReadMarks
-    /// A repeated write with the same id has no second effect.
-    case writeIDs
 
     package var version: UInt8 { 13 }
 }
