@@ -118,7 +118,7 @@ struct ServeCommand: Command, Equatable {
             .toggle("lan", \.lan, "Listen on the network, secured by the cluster key"),
             .value("key-file", "FILE", \.keyFile, "File with the cluster key; or use HYPHA_KEY or --data", Read.text),
             .toggle(
-                "replace-keys", \.replacesKeys, "Replace the keys in --data by the given key at once", variable: false),
+                "replace-keys", \.replacesKeys, "Replace the stored keys by the given key at once", variable: false),
             .toggle("key-optional", \.isKeyOptional, "Also accept peers without a key, while adding one"),
             .value(
                 "anonymous", "ROLE", \.anonymous, "Local role without a token",
@@ -149,7 +149,7 @@ struct ServeCommand: Command, Equatable {
             .toggle("memory", \.isInMemory, "Keep the data only in memory, and lose it at the exit"),
             .toggle("fresh", \.startsAfresh, "Delete the default data directory first", variable: false),
             .toggle(
-                "accept-loss", \.acceptsLoss, "Start with a damaged --data that no peer can repair", variable: false),
+                "accept-loss", \.acceptsLoss, "Start with damaged data that no peer can repair", variable: false),
             .toggle("safe-mode", \.isSafeMode, "Make no decisions, so a harmful document can be deleted"),
             .value(
                 "cluster", "NAME", \.cluster, "Cluster name; peers with another name are refused", default: "hypha",
@@ -263,10 +263,11 @@ struct ServeCommand: Command, Equatable {
             throw Self.usageError(conflict)
         }
         if lan, !hasDirectory {
-            throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
+            throw Self.usageError("--lan keeps the cluster's key in the data directory; leave out --memory")
         }
         if historyBytes ?? 0 > 0, !hasDirectory {
-            throw Self.usageError("--history-bytes applies to a data directory; name one with --data")
+            throw Self.usageError(
+                "--history-bytes applies to a data directory; leave out --memory, or name one with --data")
         }
         if acceptsLoss, !hasDirectory {
             throw Self.usageError("--accept-loss applies to a damaged data directory; name it with --data")

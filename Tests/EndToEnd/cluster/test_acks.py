@@ -81,8 +81,8 @@ def test_an_unreachable_level_is_refused_and_nothing_is_written(three):
     node = three[0]
     refused = metrics(node)["ack_refused_total"]
     levels = [
-        ("2", "requires 2 nodes with --data, and this node knows 0 among 3 members", "ack=mem:2"),
-        ("majority", "requires 2 nodes with --data (more than half of 3)", "ack=mem:2"),
+        ("2", "requires 2 nodes with a data directory, and this node knows 0 among 3 members", "ack=mem:2"),
+        ("majority", "requires 2 nodes with a data directory (more than half of 3)", "ack=mem:2"),
         ("mem:4", "requires 4 nodes, and this node knows 3 among 3 members", "at most ack=mem:3"),
     ]
     for level, reason, remedy in levels:
@@ -99,7 +99,7 @@ def test_a_majority_is_based_on_the_configured_cluster_size(make_cluster):
     (alone,) = make_cluster(1, extra=("--cluster-size", "5")).start()
     reply = alone.post("/api/events?ack=majority", event())
     assert reply.status_code == 409
-    assert "3 nodes with --data (more than half of 5), and this node knows 0 among 1 member" in reply.json()["message"]
+    assert "3 nodes with a data directory (more than half of 5), and this node knows 0 among 1 member" in reply.json()["message"]
     assert alone.post("/api/events?ack=mem:2", event()).status_code == 409
     assert alone.post("/api/events?ack=mem:1", event()).headers["Hypha-Ack"] == "mem:1"
     assert "Hypha-Ack" not in alone.post("/api/events?ack=local", event()).headers

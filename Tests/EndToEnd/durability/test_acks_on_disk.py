@@ -95,7 +95,7 @@ def test_a_majority_is_based_on_the_configured_cluster_size(durable):
     assert two[0].post("/api/events?ack=majority", event()).headers["Hypha-Ack"] == "2"
     larger = durable(2, extra=("--cluster-size", "5"))
     refused = larger[0].post("/api/events?ack=majority", event())
-    assert refused.status_code == 409 and "3 nodes with --data (more than half of 5)" in refused.json()["message"]
+    assert refused.status_code == 409 and "3 nodes with a data directory (more than half of 5)" in refused.json()["message"]
 
 
 def test_an_unresponsive_durable_node_is_missing_from_the_level_reached(durable):

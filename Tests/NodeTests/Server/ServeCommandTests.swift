@@ -181,7 +181,7 @@ struct ServeCommandTests {
         #expect(options.http == ServeCommand().http)
         let chosen = HostPort(host: "10.0.0.1", port: 7)
         #expect(try parse(["--lan", "--data", "d", "--gossip", "10.0.0.1:7"]).gossip == chosen)
-        #expect(refusal(["--lan", "--memory"])?.contains("--data") == true)
+        #expect(refusal(["--lan", "--memory"])?.contains("leave out --memory") == true)
     }
 
     @Test("A peer port that other machines can reach needs a key or --insecure")

@@ -107,11 +107,11 @@ extension Engine {
     }
 
     private func unreachable(_ goal: AckWaits.Goal, known: Int, of members: Int, size: Int) -> String {
-        let kind = goal.countsDisks ? " with --data" : ""
+        let kind = goal.countsDisks ? " with a data directory" : ""
         let share = goal.level == .majority ? " (more than half of \(size))" : ""
         let remedy =
             goal.countsDisks
-            ? "start nodes with --data, or use ack=mem:\(min(goal.needed, members)) to count copies in memory"
+            ? "start nodes with a data directory, or use ack=mem:\(min(goal.needed, members)) to count copies in memory"
             : "use at most ack=mem:\(members), or wait until more nodes have joined"
         return
             "ack=\(goal.level) requires \(goal.needed) \(Self.nodes(goal.needed))\(kind)\(share), and this node knows "

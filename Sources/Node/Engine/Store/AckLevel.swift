@@ -20,7 +20,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
 
     /// The accepted syntax, for error messages.
     package static let expected =
-        "local, peer, majority, a number of nodes with --data, or mem: and a number of nodes, at most \(maximum)"
+        "local, peer, majority, a number of nodes with a data directory, or mem: and a number of nodes, at most \(maximum)"
 
     /// Parses `local`, `peer`, a positive number, `majority`, or `mem:` followed by a number.
     package init?(_ text: String) {

@@ -146,18 +146,22 @@ struct AckTests {
         for (request, body) in requests {
             let response = world.write(0, request, "2", body)
             #expect(response?.status == 409 && response?.ack == "" && response?.clock == "")
-            #expect(response?.message.contains("requires 2 nodes with --data, and this node knows 1 among 3") == true)
+            #expect(
+                response?.message.contains("requires 2 nodes with a data directory, and this node knows 1 among 3")
+                    == true)
             #expect(response?.message.contains("ack=mem:2") == true)
         }
         world.tamper(0) { $0.engine.settings.clusterSize = 3 }
         let majority = world.write(0, "majority")
         #expect(
-            majority?.status == 409 && majority?.message.contains("2 nodes with --data (more than half of 3)") == true)
+            majority?.status == 409
+                && majority?.message.contains("2 nodes with a data directory (more than half of 3)") == true)
         let more = world.write(0, "mem:4")
         #expect(more?.status == 409 && more?.message.contains("4 nodes, and this node knows 3 among 3") == true)
         #expect(more?.message.contains("at most ack=mem:3") == true)
         world.tamper(0) { $0.engine.settings.clusterSize = 7 }
-        #expect(world.write(0, "majority")?.message.contains("4 nodes with --data (more than half of 7)") == true)
+        #expect(
+            world.write(0, "majority")?.message.contains("4 nodes with a data directory (more than half of 7)") == true)
         world.sendText(1, #"{"type":"publish","ref":5,"ack":2,"event":\#(anyEvent)}"#, to: 0)
         #expect(
             world.sent[0].last?.text.hasPrefix(

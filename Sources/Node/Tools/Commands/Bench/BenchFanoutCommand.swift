@@ -16,7 +16,7 @@ struct BenchFanoutCommand: Command {
         summary: "Measure delivery to WebSocket subscribers, and verify that each event arrives once.",
         detail: """
             Without --rate, events are published as fast as the window allows. With --rate, they follow a fixed
-            schedule, and latency is measured from the scheduled time. The events stay in the cluster's memory, so use
+            schedule, and latency is measured from the scheduled time. The events stay in the cluster, so use
             a disposable cluster.
             """,
         examples: [

@@ -11,7 +11,7 @@ struct BenchPostCommand: Command {
 
     static let page = HelpPage(
         name: "bench post", summary: "Measure how many events a node accepts per second.",
-        detail: "The events stay in the cluster's memory, so use a disposable cluster.",
+        detail: "The events stay in the cluster, so use a disposable cluster.",
         examples: [
             ("bench post", "16 connections, one request at a time on each"),
             ("bench post --connections 64 --pipeline 8 --duration 10s", "maximum throughput"),
