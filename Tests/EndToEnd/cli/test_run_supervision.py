@@ -279,6 +279,7 @@ def test_agents_receive_the_settings_of_both_vendors(run, client, cluster, sourc
     url = flags[1] if source == "flag" else seen.get("HYPHA_GATEWAY", cluster[0].url)
     key = f"hypha:team%3Aada:{task.id}@{json.loads(seen['ASSIGNMENT'])['token']}"
     assert (seen["OPENAI_BASE_URL"], seen["OPENAI_API_KEY"]) == (url + "/v1", key)
+    assert seen["OPENAI_AGENTS_DISABLE_TRACING"] == "1"
     assert (seen.get("ANTHROPIC_BASE_URL"), seen["ANTHROPIC_API_KEY"]) == ((None, "sk-own") if source == "user" else (url, key))
 
 

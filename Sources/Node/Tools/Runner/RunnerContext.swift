@@ -153,12 +153,18 @@ final class RunnerContext: Sendable {
             key = "\(modelKey)+\(key)"
         }
         // Variables that the user passes on are never replaced.
+        if variables["OPENAI_API_KEY"] == nil, variables[Self.tracingSwitch] == nil {
+            // With any key, the OpenAI Agents SDK sends its prompts to OpenAI as traces, also for a local model.
+            variables[Self.tracingSwitch] = "1"
+        }
         for (vendor, base) in [("OPENAI", url + "/v1"), ("ANTHROPIC", url)]
         where variables["\(vendor)_BASE_URL"] == nil && variables["\(vendor)_API_KEY"] == nil {
             (variables["\(vendor)_BASE_URL"], variables["\(vendor)_API_KEY"]) = (base, key)
         }
         return variables
     }
+
+    private static let tracingSwitch = "OPENAI_AGENTS_DISABLE_TRACING"
 
     /// Refuses an agent's name that belongs to another file, runner or client.
     func claim(agent: String, for path: String) async throws {
