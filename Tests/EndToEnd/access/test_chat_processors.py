@@ -89,6 +89,14 @@ def test_a_message_is_refused_unless_the_processor_accepts_it(cluster, callers):
     assert send(Board(cluster, callers, timeout_ms=10, otherwise="store")).status_code == 201
 
 
+def test_a_private_message_does_not_bypass_a_required_review(cluster, callers):
+    def whisper(board: Board) -> int:
+        message = {"content": ORIGINAL, "to": "ada", "is_private": True}
+        return cluster[0].post(f"/api/chats/{board.id}/messages", message, headers=callers["bob"]).status_code
+
+    assert [whisper(Board(cluster, callers)), whisper(Board(cluster, callers, otherwise="store"))] == [403, 201]
+
+
 def test_only_the_reply_of_the_named_agent_counts(cluster, callers):
     board = Board(cluster, callers, agent_id="reviewer")
     with board.sending() as request:

@@ -68,9 +68,15 @@ extension Chats {
         let fields = try ChatFields(bytes)
         if let respelled = try fields.respelled(bytes) { return try post(destination, respelled.span.bytes, &tx) }
         let (id, draft) = (destination.id, try ChatDraft(fields, bytes, to: destination, tx))
-        let processor = draft.isPrivate ? nil : chat(of: draft).flatMap { index[$0].processor }
+        let chatProcessor = chat(of: draft).flatMap { index[$0].processor }
+        let processor = draft.isPrivate ? nil : chatProcessor
         guard let known = draft.original(bytes, tx) else {
             try checkMaySend(draft, id, bytes, tx)
+            guard !draft.isPrivate || chatProcessor?.otherwise != .refuse else {
+                throw .forbidden(
+                    "chat \(id.shown) stores only what its processor has accepted, and that cannot read a private "
+                        + "message; send it to all members, or as a direct message")
+            }
             guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, to: destination, by: processor, &tx)
         }
