@@ -315,7 +315,7 @@ export class Client {
   /** @type {API.Client["setContext"]} */
   async setContext(key, value, options = {}) {
     const { namespace = "global", ttlMs } = options;
-    const entry = { value: await this.#blobs.store(value), ttl_ms: ttlMs };
+    const entry = { value: await this.#blobs.store(value), ttl_ms: ttlMs, write_id: newId() };
     return { ...(await this.#transport.json("PUT", `/api/context/${segment(namespace)}/${segment(key)}`, entry)), value };
   }
 
@@ -331,7 +331,8 @@ export class Client {
   /** @type {API.Client["deleteContext"]} */
   async deleteContext(key, options = {}) {
     const { namespace = "global" } = options;
-    await this.#transport.json("DELETE", `/api/context/${segment(namespace)}/${segment(key)}`).catch(nullIfNotFound);
+    const params = { write_id: newId() };
+    await this.#transport.json("DELETE", `/api/context/${segment(namespace)}/${segment(key)}`, undefined, { params }).catch(nullIfNotFound);
   }
 
   /** @type {API.Client["clearContext"]} */

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from ._base_client import BaseClient
 from ._transport import Response
-from ._values import Duration, milliseconds, present, segment
+from ._values import Duration, milliseconds, present, random_id, segment
 from .errors import NotFound
 from .models import ContextEntry
 
@@ -46,7 +46,7 @@ class ContextClient(BaseClient):
         response = await self._transport.send(
             "PUT",
             f"/api/context/{segment(namespace)}/{segment(key)}",
-            {"value": value} | present(ttl_ms=milliseconds(ttl)),
+            {"value": value} | present(ttl_ms=milliseconds(ttl), write_id=None if conditions else random_id()),
             # The retry of a successful conditional write would fail, and the caller would apply its change again.
             idempotent=not conditions,
             headers=conditions,
@@ -56,7 +56,7 @@ class ContextClient(BaseClient):
     async def delete_context(self, key: str, *, namespace: str = "global") -> None:
         """Deletes a key, if it exists."""
         try:
-            await self._transport.json("DELETE", f"/api/context/{segment(namespace)}/{segment(key)}")
+            await self._transport.json("DELETE", f"/api/context/{segment(namespace)}/{segment(key)}", write_id=random_id())
         except NotFound:
             return
 

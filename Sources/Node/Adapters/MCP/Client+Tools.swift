@@ -421,7 +421,8 @@ extension MCP.Client {
     // MARK: - Shared context
 
     private func remember(_ arguments: Remember) -> ExchangeStep {
-        ask(.put("/api/context/\(arguments.space)/\(arguments.key)", ["value": arguments.value])) { _ in
+        let body = JSONValue.members(["value": arguments.value, "write_id": key.map { .string($0) }])
+        return ask(.put("/api/context/\(arguments.space)/\(arguments.key)", body)) { _ in
             succeed(
                 "Stored as \(arguments.key) in \(arguments.space).",
                 StoredKey(space: arguments.space, key: arguments.key))

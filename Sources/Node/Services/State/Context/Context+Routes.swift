@@ -80,7 +80,7 @@ extension Contexts {
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
                 413: tooLong, 507: "The limit of namespaces or keys is reached.",
             ], audit: .exempt(.content), coordinated: ifConditional(.set)
-        ) { try $0.write(.set, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
+        ) { try $0.write(.set, $1.write, if: $1.condition, as: $1.writeID, &$2) }.with { $0.headers = ["ETag"] },
         // Also needs read access, because the response contains the whole value.
         Route(
             .patch, keyPath, "Change a part of a key's value",
@@ -89,13 +89,14 @@ extension Contexts {
             statuses: [200: "The new value.", 403: foreign, 404: unknown, 412: changed, 413: tooLong],
             audit: .exempt(.content),
             coordinated: ifConditional(.update)
-        ) { try $0.write(.update, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
+        ) { try $0.write(.update, $1.write, if: $1.condition, as: $1.writeID, &$2) }.with { $0.headers = ["ETag"] },
         Route(
             .delete, keyPath, "Delete a key", tag: tag, needs: [write],
             statuses: [204: "The key is deleted.", 404: unknown, 412: changed], audit: .unlessOwn("context.deleted"),
             coordinated: Coordination { coordinator(of: $1.key, $1.condition, $2) }
-        ) { (contexts, request: KeyRequest, tx) -> Response<NoContent> in
-            try contexts.write(.delete, Write(deleting: request.key), if: request.condition, &tx).widened()
+        ) { (contexts, request: DeleteRequest, tx) -> Response<NoContent> in
+            try contexts.write(.delete, Write(deleting: request.key), if: request.condition, as: request.writeID, &tx)
+                .widened()
         },
     ]
 }

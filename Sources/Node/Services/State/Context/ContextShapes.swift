@@ -111,11 +111,16 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [.inline(\.key), .inline(\.condition)]
     }
 
+    struct DeleteRequest: JSONRecord {
+        var key = Key(), condition = Condition(), writeID: Name?
+        static let fields: [JSONField<Self>] = [.inline(\.key), .inline(\.condition), .writeID(\.writeID)]
+    }
+
     struct WriteRequest: JSONRecord {
-        var write = Write(), condition = Condition()
+        var write = Write(), condition = Condition(), writeID: Name?
 
         static let requestSchemaName: String? = "ContextValue"
-        static let fields: [JSONField<Self>] = [.inline(\.write), .inline(\.condition)]
+        static let fields: [JSONField<Self>] = [.inline(\.write), .inline(\.condition), .writeID(\.writeID)]
     }
 
     enum Order: String, CaseIterable, Sendable { case ascending = "asc", descending = "desc" }
@@ -227,5 +232,11 @@ extension Contexts {
             .required("data", \.change, .record).inputOnly,
             .inline(computed: \.change),
         ]
+    }
+}
+
+extension JSONField {
+    fileprivate static func writeID(_ path: Path<Name?>) -> Self {
+        ifSet("write_id", path, .name, "A new id for this write. A repetition with it changes nothing.")
     }
 }

@@ -143,12 +143,23 @@ package struct Contexts: Service, ~Copyable {
             of: "key \(key.name.shown) in namespace \(key.namespace.shown)")
     }
 
+    /// A `writeID` determines the id of the change event, by which every node recognizes a repetition.
     mutating func write(
-        _ action: Action, _ write: Write, if condition: Condition, _ tx: inout Transaction
+        _ action: Action, _ write: Write, if condition: Condition, as writeID: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> Response<EntryView> {
         let key = write.key
+        let eventID = writeID.map {
+            UUID(named: [tx.caller.rights.subject, key.namespace.text, key.name.text, action.rawValue, $0.text])
+        }
+        if let eventID, !tx.events.uses(of: eventID).isEmpty {
+            guard action != .delete else { return .noContent() }
+            // The caller may have no right to read the value that has replaced its own.
+            let entry = Entry(value: write.value, agent: try write.writer(tx), atMs: tx.nowMs, untilMs: nil)
+            let current = tx.may(.read, .context, key.namespace) ? try key.entry(tx) : nil
+            return .with(Reply(status: 200, tag: key.stamp(tx)), EntryView(key: key.name, entry: current ?? entry))
+        }
         if !condition.isEmpty { try condition.check(key.name, try key.entry(tx) == nil ? nil : key.stamp(tx)) }
-        let (reply, entry) = try change(action, write, &tx)
+        let (reply, entry) = try change(action, write, eventID: eventID, &tx)
         return action == .delete ? .noContent(stamp: reply.stamp) : .with(reply, EntryView(key: key.name, entry: entry))
     }
 
@@ -158,7 +169,7 @@ package struct Contexts: Service, ~Copyable {
     }
 
     private mutating func change(
-        _ action: Action, _ write: Write, _ tx: inout Transaction
+        _ action: Action, _ write: Write, eventID: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> (reply: Reply, entry: Entry) {
         let (key, agent, nowMs) = (write.key, try write.writer(tx), tx.nowMs)
         // A budget that is written here would look set, and limit nothing.
@@ -206,10 +217,11 @@ package struct Contexts: Service, ~Copyable {
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
         if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
         if action == .delete {
-            try ContextChange.publishRemoval(action, of: [key.name], in: key.namespace, by: agent, &tx)
+            try DeletedValues.erase([key.name], in: key.namespace, &tx)
+            try ContextChange(action, key, from: .erased, to: .null, by: agent).publish(as: eventID, &tx)
         } else {
             let previous = old.map { ContextChange.Previous.value($0.value, written: written) } ?? .missing
-            try ContextChange(action, key, from: previous, to: new, by: agent).publish(&tx)
+            try ContextChange(action, key, from: previous, to: new, by: agent).publish(as: eventID, &tx)
         }
         // Add the namespace to `names` now, so that later writes of the same batch count it against the limit on
         // namespaces.

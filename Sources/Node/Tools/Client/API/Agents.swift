@@ -78,6 +78,7 @@ extension Client {
 
     /// Sets a value in the shared context. Of concurrent writes, the later one wins.
     public func setContextValue(_ value: JSONValue, for key: String, in namespace: String) async throws {
-        try await request(.put, "/api/context/\(namespace)/\(key)", body: ["value": value])
+        try await request(
+            .put, "/api/context/\(namespace)/\(key)", body: ["value": value, "write_id": .string(Self.randomID())])
     }
 }

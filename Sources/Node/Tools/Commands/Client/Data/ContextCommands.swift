@@ -93,7 +93,10 @@ struct ContextSetCommand: AsyncCommand {
     }
     static var flags: [Flag<Self>] { [actingAgentFlag(\.options.agent)] + ClientOptions.flags(\.options) }
 
-    func execute() async throws { try await options.client.request(.put, key.path, body: ["value": value]) }
+    func execute() async throws {
+        try await options.client.request(
+            .put, key.path, body: ["value": value, "write_id": .string(Client.randomID())])
+    }
 }
 
 struct ContextDeleteCommand: AsyncCommand {
@@ -106,7 +109,9 @@ struct ContextDeleteCommand: AsyncCommand {
     static var operands: [Operand<Self>] { ContextKey.operands(\.key) }
     static var flags: [Flag<Self>] { [actingAgentFlag(\.options.agent)] + ClientOptions.flags(\.options) }
 
-    func execute() async throws { try await options.client.request(.delete, key.path) }
+    func execute() async throws {
+        try await options.client.request(.delete, key.path.query(["write_id": Client.randomID()]))
+    }
 }
 
 struct ContextClearCommand: AsyncCommand {
