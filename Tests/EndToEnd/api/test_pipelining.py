@@ -40,10 +40,11 @@ def test_mixed_routes_keep_their_order_and_share_syncs(request, transport):
     with tls_wire() if transport == "tls" else Wire(node.host, node.http, 30) as wire:
         clock = "Hypha-Clock: " + wire.send(post(ada)).response().headers["hypha-clock"]
         trace = f"traceparent: 00-{'a' * 32}-{'b' * 16}-01"
+        local = "Hypha-Ack: local"  # A read would wait for the writes before it that need a copy.
         requests = b"".join(
-            post(ada, number, clock, trace)
-            + call(ada, "PUT", "/api/context/global/k", {"value": number}, "Hypha-Agent: ada")
-            + call(ada, "POST", "/api/events", {})
+            post(ada, number, clock, trace, local)
+            + call(ada, "PUT", "/api/context/global/k", {"value": number}, "Hypha-Agent: ada", local)
+            + call(ada, "POST", "/api/events", {}, local)
             + call(ada, "GET", "/api/context/global/k", None, clock)
             + call(ada, "GET", "/api/access/tokens")
             for number in range(rounds))

@@ -98,10 +98,9 @@ extension Engine {
         return goal
     }
 
-    /// A suspected peer still counts, so that a late probe does not leave a write with one copy.
     private var goalOfPeer: AckWaits.Goal {
         mutating get {
-            let needed = min(2, cluster.membership.presentCount, currentTally().sizes.members)
+            let needed = min(2, cluster.membership.aliveCount, currentTally().sizes.members)
             return AckWaits.Goal(level: .peer, countsDisks: false, needed: max(1, needed))
         }
     }

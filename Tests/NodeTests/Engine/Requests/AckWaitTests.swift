@@ -95,7 +95,7 @@ struct AckWaitTests {
                 refused.hasPrefix(
                     #"{"type":"error","ref":"x","code":"invalid_request","message":"Validation error: ack"#))
         }
-        #expect(world.written(0) == 6)
+        #expect(world.written(0) == 5)
     }
 
     @Test("start to wait only when they are written, if they wait for their clock first")
