@@ -167,6 +167,20 @@ def test_workers_and_approvers_see_only_their_steps_of_an_execution(cluster, lee
     lee.ok("DELETE", execution)
 
 
+def test_the_worker_of_a_step_without_an_input_sees_the_results_that_lead_to_it(cluster, lee):
+    workers = {step: worker(cluster) for step in ("first", "aside", "second", "third")}
+    needs, id = {"second": ["first"], "third": ["second"]}, secret()
+    steps = [{"id": step, "agent_id": it.name, "depends_on": needs.get(step, [])} for step, it in workers.items()]
+    lee.ok("POST", "/api/executions?wait_ms=0", {"id": id, "input": "frogs", "steps": steps})
+    for step, client in workers.items():
+        task = take(client)
+        client.ok("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": step, "metadata": {"by": step}})
+    seen = workers["third"].ok("GET", f"/api/executions/{id}?wait_ms=20000")
+    assert (seen["input"], seen["step_results"]) == ("frogs", {"first": "first", "second": "second"})
+    assert [it["result_metadata"]["by"] for it in seen["steps"]] == ["first", "second", "third"]
+    assert workers["first"].ok("GET", f"/api/executions/{id}")["step_results"] == {}
+
+
 def test_only_its_creator_deletes_or_changes_a_queue_group(cluster, lee):
     name, colleague = secret(), cluster.client(secret())
     path = f"/api/groups/{name}"

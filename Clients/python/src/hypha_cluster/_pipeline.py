@@ -7,7 +7,6 @@ are stored atomically with the result: a failed attempt leaves none, and they ar
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import graphlib
 import time
@@ -35,7 +34,8 @@ class Pipeline:
         if "." in step:
             return None
         execution = _read_execution(task, execution_id)
-        return cls(task, execution, step) if execution["input"] == input["initial"] else None
+        # The worker of a step with its own input sees no results.
+        return cls(task, execution, step) if "step_results" in execution and execution["input"] == input["initial"] else None
 
     def __init__(self, task: Task, execution: dict[str, Any], step_id: str) -> None:
         self._task = task
@@ -48,22 +48,7 @@ class Pipeline:
                 self.outputs.append({"agent": agent, "output": None, "status": "error", "error": step["error"]})
             elif step["status"] == "completed":
                 self.outputs.append({"agent": agent, "output": execution["step_results"][step["id"]], "status": "success"})
-                if "task_id" in step and "elements" not in step:
-                    self._apply_changes(self._result_metadata(execution, step["id"]).get(_STATE_FIELD, {}))
-
-    def _result_metadata(self, execution: dict[str, Any], step_id: str) -> dict[str, Any]:
-        """A fork has no tasks for the steps that it has taken over, so their metadata is read from the original."""
-        client = self._task.client
-        with contextlib.suppress(NotFound):
-            return dict(client.request("GET", f"/api/tasks/{segment(execution['id'])}:{step_id}").get("result_metadata", {}))
-        if "fork_of" not in execution:
-            return {}
-        try:
-            original = client.request("GET", f"/api/executions/{segment(execution['fork_of'])}")
-        except NotFound:
-            self._task.log(f"execution {execution['fork_of']} is deleted, so the state of {step_id} is missing", "warn")
-            return {}
-        return self._result_metadata(original, step_id)
+                self._apply_changes(step.get("result_metadata", {}).get(_STATE_FIELD, {}))
 
     def _apply_changes(self, changes: dict[str, Any]) -> None:
         self._state |= changes.get("set", {})

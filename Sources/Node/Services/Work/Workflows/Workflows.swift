@@ -585,8 +585,8 @@ package struct Workflows: Service, ~Copyable {
     /// Responds with an execution once it has ended, or after `ms`.
     mutating func wait(for id: Name, ms: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<ExecutionView>
     {
-        let (known, steps) = try execution(id, involving: tx.caller, tx)
-        let view = view(of: known, only: steps, tx)
+        let (known, share) = try execution(id, involving: tx.caller, tx)
+        let view = view(of: known, only: share, tx)
         let head = Reply(status: known.end == nil ? 202 : 200, stamp: tx.call.startedAt == tx.now ? known.created : nil)
         guard known.end == nil, ms > 0 else { return .with(head, view) }
         return .wait(for: Self.end(of: id), ms: ms, isLongPoll: true, else: .with(head, view)) {

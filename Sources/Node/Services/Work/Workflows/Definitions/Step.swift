@@ -64,6 +64,8 @@ struct Step: Sendable {
     let description: String?
     let work: Work
     let input: Template
+    /// Whether its agent gets the execution's input and the results before it, because it has no input of its own.
+    let continuesRun: Bool
     /// The other fields of its `TaskInput`; nil if it sets none.
     let context: Template?
     let when: Expression?
@@ -123,6 +125,7 @@ struct Step: Sendable {
         var defaultInput: JSONValue = ["initial": "{{input}}", "previous_steps": "{{previous_steps}}"]
         if given.forEach != nil { defaultInput = defaultInput.merging(["item": "{{item}}", "index": "{{index}}"]) }
         input = try Template(given.action.input ?? defaultInput)
+        continuesRun = given.action.input == nil && given.forEach == nil
         func expression(_ text: String?, _ field: String) throws(NodeError) -> Expression? {
             guard var text else { return nil }
             if text.hasPrefix("{{"), text.hasSuffix("}}") { text = String(text.dropFirst(2).dropLast(2)) }

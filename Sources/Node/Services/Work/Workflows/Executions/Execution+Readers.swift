@@ -32,30 +32,46 @@ extension Step {
     var approvers: [Name] { work.approvers + (undo?.work.approvers ?? []) }
 }
 
+/// What a worker or an approver may see of an execution.
+struct ExecutionShare {
+    /// The positions of the steps that name it as an approver, or that it has worked on.
+    var own: Set<Int>
+    /// The steps whose results it sees, along with the input. Nil unless it has worked on a step that `continuesRun`.
+    var earlier: Set<Int>?
+}
+
 extension Execution {
-    /// The positions of the steps that name a caller as an approver, or that it has worked on.
-    func steps(involving caller: Caller) -> Set<Int> {
-        var found = Set(workflow.steps.indices.filter { workflow.steps[$0].approvers.contains(where: caller.stands) })
+    func share(of caller: Caller) -> ExecutionShare {
+        let steps = workflow.steps
+        var share = ExecutionShare(
+            own: Set(steps.indices.filter { steps[$0].approvers.contains(where: caller.stands) }))
         for name in tasks.keys where task(name)?.wasGiven(to: caller.agent) == true {
-            if let (step, _, _) = parse(name) { found.insert(step) }
+            guard let (step, isUndo, _) = parse(name) else { continue }
+            share.own.insert(step)
+            if steps[step].continuesRun, !isUndo { share.earlier = steps[step].dependsOn.union(share.earlier ?? []) }
         }
-        return found
+        for at in workflow.order.reversed() where share.earlier?.contains(at) == true {
+            share.earlier?.formUnion(steps[at].dependsOn)
+        }
+        return share
     }
 }
 
 extension Workflows {
-    /// An execution that the reader owns or takes part in. `steps` are the only ones that it may see; nil for all.
+    /// An execution that the reader owns or takes part in. `share` is nil if it may see everything.
     ///
     /// - Throws: Like `execution(_:for:_:)`.
     mutating func execution(_ id: Name, involving reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> (
-        execution: Execution, steps: Set<Int>?
+        execution: Execution, share: ExecutionShare?
     ) {
         let found = try execution(id, for: .node, tx)
         guard !found.terms.isReadable(by: reader) else { return (found, nil) }
         tx.meter.charge(steps: 4 * found.tasks.count)
-        let steps = reader.may(.use, .task, found.terms.workflow) ? found.steps(involving: reader) : []
-        guard !steps.isEmpty else { throw Self.refusal(of: reader, toRead: id, found.terms) }
-        return (found, steps)
+        let share = found.share(of: reader)
+        guard reader.may(.use, .task, found.terms.workflow), !share.own.isEmpty else {
+            throw Self.refusal(of: reader, toRead: id, found.terms)
+        }
+        return (found, share)
     }
 
     static func refusal(of reader: Caller, toRead id: Name, _ terms: ExecutionTerms) -> NodeError {

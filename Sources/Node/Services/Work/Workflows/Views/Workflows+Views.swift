@@ -21,8 +21,8 @@ package struct ExecutionView: JSONView {
     fileprivate var isFull = false
     fileprivate var waiting: [Waiting]?, keyHolder: Name?
     fileprivate var totals = WorkTotals()
-    /// For a reader who may see only these steps.
-    private var ownSteps: [StepView]?
+    /// For a reader who may see only a share of it.
+    private var shared: (steps: [StepView], input: JSONValue?, results: [(key: Name, value: JSONValue)]?)?
 
     fileprivate init(execution: Execution) {
         self.execution = execution
@@ -32,13 +32,17 @@ package struct ExecutionView: JSONView {
             labels: execution.terms.labels, conversation: execution.terms.conversation, parent: execution.parent)
     }
 
-    /// The view of a worker or approver, without the data of the execution and its other steps.
-    fileprivate init(_ whole: Execution, only steps: Set<Int>) {
+    /// The view of a worker or approver.
+    fileprivate init(_ whole: Execution, only share: ExecutionShare) {
         let terms = whole.terms
         execution = nil
         detailsError =
             "the rest belongs to \(terms.starter.shown), and needs the grant `read task \(terms.workflow.shown)`"
-        ownSteps = steps.sorted().map { StepView(execution: whole, at: $0) }
+        shared = (
+            steps: share.own.union(share.earlier ?? []).sorted().map { StepView(execution: whole, at: $0) },
+            input: share.earlier == nil ? nil : terms.input,
+            results: share.earlier.map { Self.results(of: $0.sorted(), in: whole) }
+        )
         head = Head(
             id: whole.id, workflow: terms.workflow, author: terms.author.name, status: whole.status,
             createdMs: whole.createdMs, endMs: whole.end?.atMs, labels: [:], conversation: nil, parent: whole.parent)
@@ -117,9 +121,9 @@ package struct ExecutionView: JSONView {
     private var durationMs: UInt64? { head.endMs.map { $0 - min($0, head.createdMs) } }
     private var output: JSONValue { head.endMs == nil ? .null : execution?.output ?? .null }
     private var error: MessageView? { execution?.error.map { MessageView(message: $0) } }
-    private var input: JSONValue? { isFull ? execution?.terms.input : nil }
+    private var input: JSONValue? { isFull ? execution?.terms.input : shared?.input }
     private var steps: [StepView]? {
-        guard isFull, let execution else { return ownSteps }
+        guard isFull, let execution else { return shared?.steps }
         return execution.steps.indices.map { StepView(execution: execution, at: $0) }
     }
 
@@ -130,9 +134,15 @@ package struct ExecutionView: JSONView {
     }
 
     private var results: [(key: Name, value: JSONValue)]? {
-        guard isFull, let execution else { return nil }
-        return zip(execution.workflow.steps, execution.steps).filter { $1.hasOutput }.map {
-            (Name($0.id), $1.output)
+        guard isFull, let execution else { return shared?.results }
+        return Self.results(of: execution.steps.indices, in: execution)
+    }
+
+    private static func results(of steps: some Sequence<Int>, in execution: Execution) -> [(
+        key: Name, value: JSONValue
+    )] {
+        steps.filter { execution.steps[$0].hasOutput }.map {
+            (Name(execution.workflow.steps[$0].id), execution.steps[$0].output)
         }
     }
 
@@ -152,6 +162,7 @@ package struct ExecutionView: JSONView {
             .computed(
                 "task_id", \.task, .optional(.anyName), "For `/api/tasks/{id}`. The task of an element adds `.INDEX`."
             ).omittingNull,
+            .computed("result_metadata", { $0.execution.result($0.id)?.metadata }, .optional(.object)).omittingNull,
             .computed("elements", \.state.items?.count, .optional(.count), "The length of the list of a `for_each`.")
                 .omittingNull,
             .computed("failed_elements", \.failedElements, .optional(.list(of: .count)), "The first 100 indexes.")
@@ -216,15 +227,15 @@ extension Workflows {
     package mutating func view(of id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
         -> ExecutionView
     {
-        let (execution, steps) = try execution(id, involving: reader, tx)
-        return view(of: execution, only: steps, tx)
+        let (execution, share) = try execution(id, involving: reader, tx)
+        return view(of: execution, only: share, tx)
     }
 
-    /// `steps` is nil for a reader who may see all of it.
-    func view(of execution: Execution, only steps: Set<Int>?, _ tx: borrowing Transaction) -> ExecutionView {
-        guard let steps else { return view(of: execution, tx) }
-        var view = ExecutionView(execution, only: steps)
-        view.waiting = waiting(for: execution.open.filter { steps.contains($0.step) }, execution, tx)
+    /// `share` is nil for a reader who may see all of it.
+    func view(of execution: Execution, only share: ExecutionShare?, _ tx: borrowing Transaction) -> ExecutionView {
+        guard let share else { return view(of: execution, tx) }
+        var view = ExecutionView(execution, only: share)
+        view.waiting = waiting(for: execution.open.filter { share.own.contains($0.step) }, execution, tx)
         return view
     }
 
