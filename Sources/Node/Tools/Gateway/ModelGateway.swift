@@ -24,7 +24,7 @@ package struct GatewayOptions: Sendable {
 /// The gateway connects to every node, so it needs no address that other machines can reach.
 package final class ModelGateway: Sendable {
     private static let grants = [
-        "read cluster gateway", "write cluster gateway", "read task >", "write task >", "use model >",
+        "read cluster gateway", "write cluster gateway", "use task >", "write task >", "use model >",
     ]
     private static let advice = "set HYPHA_TOKEN to the result of `hypha token create llm --role gateway`"
     /// How often the list of nodes is read, and the pause before a lost connection is opened again.
