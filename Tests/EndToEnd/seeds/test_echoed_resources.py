@@ -108,6 +108,7 @@ ACTIONS = {
     "POST /api/request", "POST /api/costs", "POST /api/accounts/{agent_id}/grants", "POST /api/accounts/{agent_id}/transfers",
     "POST /api/executions", "POST /api/executions/{id}/fork", "POST /api/workflows/{name}/execute", "POST /api/agents/{agent_id}/execute",
     "POST /api/tasks/{id}/messages", "POST /api/executions/{id}/messages",
+    "PATCH /api/conversations/{id}", "PUT /api/conversations/{id}/{key}",
 }
 
 # A write may change these even if all values stay the same.

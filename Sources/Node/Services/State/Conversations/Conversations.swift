@@ -27,7 +27,7 @@ package struct Conversations: Service, ~Copyable {
             .get, path, "List the keys and values of a conversation",
             about: "Each key is shown with its full name in shared context. An unknown conversation is empty.",
             tag: tag,
-            needs: [], traits: .read, statuses: [403: foreign]
+            needs: [], traits: .list, statuses: [403: foreign]
         ) { (_, query: KeyQuery, tx) in
             try respond(query.name, to: .read, &tx) { try run(listKeys, query.parameters(in: $0.keys), &$1) }
         }.responding(like: listKeys.operation),
