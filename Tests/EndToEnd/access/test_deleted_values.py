@@ -40,6 +40,15 @@ def say(node, chat: str, text: str) -> dict:
     return call(node, "POST", f"/api/chats/{chat}/messages", {"from": "ada", "content": text})
 
 
+def test_no_record_of_an_erasure_stays(make_cluster):
+    nodes = make_cluster(3).start()
+    put(nodes[0], "kept", 1)
+    documents = nodes[0].metric("hypha_documents")
+    put(nodes[0], "deleted", 1)
+    call(nodes[0], "DELETE", "/api/context/notes/deleted")
+    poll(lambda: all(node.metric("hypha_documents") == documents for node in nodes), 30, "the record is removed")
+
+
 def test_every_way_to_remove_a_key_erases_its_values_and_no_others(secured):
     first, second, third = cluster = secured(3)
     words = {key: secret() for key in ("deleted", "expired", "draft.1", "draft.2", "batched", "again", "lettered")}

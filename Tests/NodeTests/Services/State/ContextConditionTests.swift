@@ -88,7 +88,5 @@ struct ContextConditionTests {
         #expect(told.compactMap { $0["action"] as? String } == ["expire"], "one node removes it, and its value")
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context/a") == 2)
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context-expiry/a") == 1)
-        world.run(milliseconds: 20_000)
-        #expect(world.nodes[1].engine.documents.names(prefix: "erasure/").isEmpty, "no record of the erasure stays")
     }
 }

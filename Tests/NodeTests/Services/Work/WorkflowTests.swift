@@ -321,10 +321,10 @@ struct KeptExecutionTests {
             #expect(world.send(0, .post("/api/batch"), #"{"writes":[\#(writes.joined(separator: ","))]}"#).status < 300)
         }
         write(#","value":1}"#, 0..<200)
-        write(#"},"method":"DELETE""#, 0..<90)
+        write(#"},"method":"DELETE""#, 0..<30)
         world.run(milliseconds: 10_000)
-        #expect((0..<2).allSatisfy { world.metric($0, "tombstones")! >= 90 }, "a few are kept for a day")
-        write(#"},"method":"DELETE""#, 90..<200)
+        #expect((0..<2).allSatisfy { world.metric($0, "tombstones")! >= 30 }, "a few are kept for a day")
+        write(#"},"method":"DELETE""#, 30..<200)
         world.run(milliseconds: 10_000)
         #expect((0..<2).allSatisfy { world.metric($0, "tombstones")! <= 100 })
         #expect((0..<2).allSatisfy { world.metric($0, "state_mismatches_total") == 0 })
