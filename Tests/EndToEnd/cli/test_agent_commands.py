@@ -61,6 +61,6 @@ def test_approvals_lists_and_answers_questions(one, terminal):
     assert "see `hypha approval list`" in terminal.error("execution approve e approve#1")
     assert terminal.rows(f"execution approve e ok --digest {ship}")
     assert terminal.rows(f"approval answer t red --step ask#2 --digest {colour}") == [["answered", "ask#2"]]
-    assert terminal.rows("approval answer t large") == [["answered", "ask#1"]]
+    assert terminal.rows("approval answer t large --step ask#1") == [["answered", "ask#1"]]
     assert "no pending question" in terminal.error("approval answer t again")
     assert [entry["value"]["text"] for entry in holder.collect()] == ["large", "red"]

@@ -337,7 +337,7 @@ def test_bash_completes_commands_flags_and_values(tmp_path):
     assert {"--profile", "--public-url"} == completed("hypha", "serve", "--p")
     assert {"lan", "fast"} == completed("hypha", "serve", "--profile", "")
     assert {"--status"} == completed("hypha", "tasks", "--s") == completed("hypha", "tasks", "delete", "--s")
-    assert {"restore"} == completed("hypha", "data", "r")
+    assert {"restore", "resume"} == completed("hypha", "data", "r")
     assert {"--accept-loss"} == completed("hypha", "data", "restore", "--a")
 
 

@@ -66,7 +66,8 @@ def test_the_report_ask_is_a_question_of_the_journal(three, holder):
     for question in "First?", "Second?":
         holder.report("ask", question=question)
     expect_listed(three[1], holder, "Second?")
-    assert answer(three[1], holder, "yes") == 200
+    assert answer(three[1], holder, "yes") == 409, "it may be meant for the first question"
+    assert answer(three[1], holder, "yes", step=holder.steps()[1]["name"]) == 200
     poll(lambda: [step["status"] for step in holder.steps()] == ["abandoned", "completed"], 20, "the node records the answer")
     holder.report("ask", question="Third?")
     expect_listed(three[1], holder, "Third?")
@@ -89,8 +90,8 @@ def test_an_answer_reaches_its_question_at_a_node_that_is_behind(three):
     holder = Holder.of_task(three[0])
     for number in range(10):
         holder.append(begin("question", f"a{number}", input="?"), begin("question", f"b{number}", input="?"))
-        assert three[1].post(f"/api/tasks/{holder.id}/input", {"text": "a"}).ok
-        assert answer(three[2], holder, "b") == 200
+        assert three[1].post(f"/api/tasks/{holder.id}/input", {"text": "a", "step": f"a{number}"}).ok
+        assert answer(three[2], holder, "b", step=f"b{number}") == 200
         assert answers(holder.collect()) == {f"a{number}": "a", f"b{number}": "b"}
 
 

@@ -166,8 +166,8 @@ def test_an_ordinary_agent_never_receives_the_answer_to_another_question(hypha_n
     hypha_node.serve(clerk)
     id = client.post_task("work", to="clerk").id
     for question, answer in zip(["Next?", "Next?", "Draft 2?", "Draft 3?"], "abcd", strict=True):
-        assert client.wait_for_task(id, timeout=30).question == question
-        client.answer(id, answer)
+        assert (asking := client.wait_for_task(id, timeout=30)).question == question
+        client.answer(asking, answer)
     assert client.wait_for_task(id, timeout=30).result == ["a", "b", "d"]
     assert caplog.text.count("asks again") == 1
 

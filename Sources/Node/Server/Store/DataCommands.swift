@@ -164,11 +164,13 @@ struct DataRestoreCommand: Command {
         let report = try DirectoryCopy.make(of: source, at: directory, as: purpose, acceptsLoss: acceptsLoss, options)
         report.warnIfPartial(source)
         for damage in report.allDamage { printError("\(options.discardsUnreadable ? "lost" : "damaged"): \(damage)") }
+        let pause =
+            purpose == .foundPaused ? "its unfinished work waits until you run `\(programName) data resume`\n" : ""
         printOutput(
             """
             restored \(source) to \(directory): \(report.size)
             a node started on it \(foundsCluster ? "founds a new cluster" : "takes a new id"): \(programName) serve --data \(shellQuoted(directory))
-            \(purpose == .foundPaused ? "its unfinished work waits until you run: \(programName) data resume\n" : "")\(report.keyNote)
+            \(pause)\(report.keyNote)
             """)
     }
 }

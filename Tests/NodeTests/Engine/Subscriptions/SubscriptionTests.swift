@@ -195,11 +195,11 @@ struct SubscriptionTests {
             ),
             (
                 "{}",
-                #"{"type":"error","code":"invalid_request","message":"Validation error: type: required, one of ack, ask, channels, checkpoint, complete, embedded, fail, heartbeat, identify, journal, log, nack, output, ping, publish, request, send, subscribe, suspend, take, unsubscribe, work","field":"type"}"#
+                #"{"type":"error","code":"invalid_request","message":"Validation error: type: required, one of ack, ask, channels, checkpoint, complete, embedded, fail, heartbeat, identify, journal, log, nack, output, ping, publish, renew, request, send, subscribe, suspend, take, unsubscribe, work","field":"type"}"#
             ),
             (
                 #"{"type":"dance","ref":5}"#,
-                #"{"type":"error","ref":5,"code":"invalid_request","message":"Validation error: type: expected one of ack, ask, channels, checkpoint, complete, embedded, fail, heartbeat, identify, journal, log, nack, output, ping, publish, request, send, subscribe, suspend, take, unsubscribe, work, found \"dance\"","field":"type"}"#
+                #"{"type":"error","ref":5,"code":"invalid_request","message":"Validation error: type: expected one of ack, ask, channels, checkpoint, complete, embedded, fail, heartbeat, identify, journal, log, nack, output, ping, publish, renew, request, send, subscribe, suspend, take, unsubscribe, work, found \"dance\"","field":"type"}"#
             ),
             (
                 #"{"type":"publish"}"#,
