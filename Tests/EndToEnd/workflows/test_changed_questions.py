@@ -94,3 +94,37 @@ def test_an_approval_call_that_is_reset_and_changed_asks_again(one):
         body = {"approved": approved, "question_digest": asked["question_digest"]}
         call(one, "POST", f"/api/executions/{asked['execution_id']}/steps/call/answer", body)
         assert holder.collect()[0]["status"] == ("completed" if approved else "failed")
+
+
+def test_a_merge_that_changes_the_question_of_an_undo_refuses_the_old_answer(tmp_path):
+    steps = [{"id": "quote", "agent_id": "quote"},
+             {"id": "book", "agent_id": "clerk", "depends_on": ["quote"], "undo": {"approve": {"question": "Refund {{quote.amount}}?"}}},
+             {"id": "window", "wait": {"topic": "payouts"}, "depends_on": ["book"]}]
+    with LocalCluster(tmp_path) as cluster:
+        left, right = cluster.nodes[0].client(), cluster.nodes[2].client()
+        left.request("POST", "/api/executions?wait_ms=0&ack=mem:3", {"id": "r", "steps": steps})
+        cluster.partition([cluster.nodes[2]])
+        for side, amount in (right, 9000), (left, 10):
+            complete(side, "quote", claim(side, "quote")[0], {"amount": amount})
+        complete(left, "clerk", claim(left, "clerk")[0])
+        left.request("POST", "/api/executions/r/cancel")
+        stale = pending(left, "Refund 10?")
+        cluster.heal()
+        current = pending(left, "Refund 9000?")
+        with pytest.raises(Conflict, match="question_digest"):
+            left.approve(stale)
+        left.approve(current)
+        eventually(lambda: left.execution("r").has_ended, "it has ended")
+
+
+def test_an_execution_with_the_id_of_a_deleted_one_needs_the_digest(one):
+    def ask(question: str) -> dict:
+        call(one, "POST", "/api/executions?wait_ms=0", {"id": "again", "steps": [{"id": "a", "approve": {"question": question}}]})
+        return listed(one, question)
+
+    ask("Pay 5?")
+    call(one, "POST", "/api/executions/again/cancel")
+    poll(lambda: respond(one, "DELETE", "/api/executions/again").ok, 20, "it is deleted")
+    named = {"question_digest": ask("Pay 5000?")["question_digest"]}
+    path = "/api/executions/again/steps/a/answer"
+    assert [respond(one, "POST", path, {"approved": True} | more).status_code for more in ({}, named)] == [409, 200]

@@ -539,7 +539,9 @@ package struct Workflows: Service, ~Copyable {
             guard known.openParts[step] != nil else {
                 throw .conflict("execution \(id.shown) is not waiting for an answer in step \(step.shown)")
             }
-            if answer.questionDigest == nil, question != nil, known.hasAskedAnother(in: part.name) {
+            // An earlier execution with this id may have asked something else.
+            let isAmbiguous = known.incarnation != nil || known.hasAskedAnother(in: part.name)
+            if answer.questionDigest == nil, question != nil, isAmbiguous {
                 throw .questionUnnamed("step \(step.shown)")
             }
             let cluster = ClusterView(&tx, decides: false, isStrict: false)

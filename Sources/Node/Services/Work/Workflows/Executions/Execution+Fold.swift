@@ -39,7 +39,9 @@ extension Execution {
             do throws(NodeError) {
                 steps[at] = try begin(at, fuel)
                 if steps[at].hasBegun {
-                    bindApprovals(ofStep: at, keeping: basis, questionFuel)
+                    if workflow.steps[at].isApproval {
+                        for part in self.parts(ofStep: at) { bindApproval(part, keeping: basis, questionFuel) }
+                    }
                     sortParts(ofStep: at, fuel)
                 }
             } catch {
@@ -59,7 +61,13 @@ extension Execution {
                     basis: basis.adding(at).adding(version).adding(steps[at].digest)))
         }
         reversal = findReversal(evidence)
-        for at in steps.indices where reversal != nil { findVoidWork(in: parts[at], ofStep: at, fuel) }
+        for at in steps.indices where reversal != nil {
+            findVoidWork(in: parts[at], ofStep: at, fuel)
+            guard workflow.steps[at].undo?.work.isApproval == true else { continue }
+            for part in self.undoParts(ofStep: at) {
+                bindApproval(part, keeping: basis(ofPart: part.name, step: at), questionFuel)
+            }
+        }
         for (name, at) in undoParts { setAsideVoid(name, keeping: basis(ofPart: name, step: at)) }
         conclude(evidence)
         followReceivers(tasks.keys)
@@ -156,17 +164,15 @@ extension Execution {
     /// The digest of a question that cannot be rendered. Asking it fails its part.
     static let unknownQuestion = Basis.start
 
-    /// Sets aside the requests and answers of an approval step that were about another question.
+    /// Sets aside the requests and answers of an approval that were about another question.
     ///
     /// A basis ignores outputs, so a merge can change a question although its basis holds. The part is then open again.
     /// The question is no part of the basis, so the work of later steps counts again once it has the same outcome.
-    private mutating func bindApprovals(ofStep at: Int, keeping basis: Basis, _ fuel: Fuel) {
-        guard case .approval(let question, _, _, _) = workflow.steps[at].work else { return }
-        for part in parts(ofStep: at) {
-            let text = try? question.render(in: scope(part, fuel), limit: Workflows.maximumQuestionBytes)
-            questions[part.name] = text.map { Basis(digesting: $0) } ?? Self.unknownQuestion
-            setAsideVoid(part.name, keeping: basis)
-        }
+    private mutating func bindApproval(_ part: Part, keeping basis: Basis, _ fuel: Fuel) {
+        guard case .approval(let question, _, _, _) = work(part) else { return }
+        let text = try? question.render(in: scope(part, fuel), limit: Workflows.maximumQuestionBytes)
+        questions[part.name] = text.map { Basis(digesting: $0) } ?? Self.unknownQuestion
+        setAsideVoid(part.name, keeping: basis)
     }
 
     /// Separates the fields of a part whose basis and question hold from the void ones.

@@ -154,7 +154,7 @@ extension Execution {
     }
 
     /// The undos of a step's finished parts.
-    private func undoParts(ofStep at: Int) -> [Part] {
+    func undoParts(ofStep at: Int) -> [Part] {
         guard workflow.steps[at].undo != nil else { return [] }
         let finished = parts(ofStep: at).filter { hasWorkToUndo($0.name, ofStep: at) }.map(\.index)
         let void = voidUndos.values.filter { $0.step == at }.map(\.index)
