@@ -67,6 +67,17 @@ def test_dialects_are_found_by_real_calls(served):
     assert post(gateway, stored, RESPONSES).ok
 
 
+@pytest.mark.parametrize(("path", "fields"), [
+    (RESPONSES, {"text": {"format": {"type": "json_schema", "name": "it", "schema": SCHEMA}}}),
+    (MESSAGES, {"output_config": {"format": {"type": "json_schema", "schema": SCHEMA}}}),
+    (MESSAGES, {"output_format": {"type": "json_schema", "schema": SCHEMA}})])
+def test_a_schema_reaches_llama_cpp_at_the_only_endpoint_that_applies_it(served, path, fields):
+    gateway, provider = served
+    assert post(gateway, BODIES[path] | fields | {"model": "llama.cpp"}, path).ok
+    [request] = provider.seen
+    assert request.path == CHAT and request.body["response_format"]["json_schema"]["schema"] == SCHEMA
+
+
 def test_an_unknown_path_may_have_the_status_200(served):
     gateway, provider = served
     provider.default = lambda request: "ok" if request.path == CHAT else {"error": f"Unexpected endpoint or method. (POST {request.path})"}

@@ -224,6 +224,9 @@ struct Provider: JSONRecord {
     /// Whether the provider may turn out to have only Chat Completions, as older servers do.
     var mayBeChatOnly: Bool { declaredDialects == nil && !isAnthropic }
 
+    /// The other endpoints of llama.cpp ignore a schema for the output.
+    var appliesSchemasOnlyInChat: Bool { kind == .llamaCpp && declaredDialects == nil }
+
     var isAnthropic: Bool { kind == .anthropic }
 
     /// OpenAI's reasoning models refuse `max_tokens`, and some other servers ignore its successor.

@@ -41,7 +41,7 @@ struct ProviderRequest: Sendable {
     private var choices = Adaptation.Choices()
     private var encoder: (any CompletionEncoder)?
     /// The endpoint at the provider, unless the provider turns out to lack it.
-    private let preferredTarget: ModelEndpoint
+    private var preferredTarget: ModelEndpoint
 
     /// The endpoint at the provider. It differs from the client's if the request is translated.
     var target: ModelEndpoint { adaptation.quirks.contains(.lacks(preferredTarget)) ? .chat : preferredTarget }
@@ -78,6 +78,9 @@ struct ProviderRequest: Sendable {
             }
             json = try Self.parse(body)
             try Self.checkSettings(of: json)
+            if provider.appliesSchemasOnlyInChat, Self.hasOutputSchema(json, at: offer.endpoint) {
+                preferredTarget = .chat
+            }
             if let resolved = try objects?.resolve(json), resolved != json {
                 (json, self.body) = (resolved, resolved.encoded())
             }
@@ -178,6 +181,16 @@ struct ProviderRequest: Sendable {
             throw AttemptFailure(.unsupported, "it has no \(endpoint.path); use another model")
         }
         return found.1
+    }
+
+    private static func hasOutputSchema(_ json: JSONValue, at endpoint: ModelEndpoint) -> Bool {
+        let format: JSONValue? =
+            switch endpoint {
+            case .responses: json["text"]?["format"]
+            case .messages: json["output_config"]?["format"] ?? json["output_format"]
+            default: nil
+            }
+        return format?["type"]?.string.map { $0 != "text" } == true
     }
 
     private static func countValues(in body: [UInt8]) -> Int {
