@@ -105,6 +105,23 @@ def test_only_its_owner_reads_and_deletes_a_conversation(cluster):
         assert owner.ok("GET", "/api/conversations/1") == []
 
 
+def test_a_worker_opens_no_other_conversation_by_naming_it_for_work_of_its_own(cluster):
+    lee, eve, given, own, workflow = cluster.agent(secret()), cluster.agent(secret()), secret(), secret(), secret()
+    lee.ok("POST", "/api/tasks", {"id": given, "description": "d", "assigned_to": eve.name, "conversation_id": "weather"})
+    eve.ok("POST", f"/api/tasks/{given}/claim", {})
+    eve.ok("PUT", "/api/conversations/bank/planted", {"value": 1, "for_task": given})
+    for id in "bank", "weather":
+        lee.ok("PUT", f"/api/conversations/{id}/card", {"value": 4111})
+        eve.ok("POST", "/api/tasks", {"id": own + id, "description": "d", "assigned_to": eve.name, "conversation_id": id, "for_task": given})
+        eve.ok("POST", f"/api/tasks/{own + id}/claim", {})
+    eve.ok("PUT", f"/api/workflows/{workflow}", {"steps": [{"id": "a", "agent_id": eve.name, "conversation_id": "bank"}]})
+    run = lee.ok("POST", f"/api/workflows/{workflow}/execute?wait_ms=0", {})
+    step = eve.ok("POST", "/api/tasks/claim", {"wait_ms": 10_000})[0]["id"]
+    assert step == f"{run['id']}:a" and eve.ok("GET", f"/api/conversations/weather?for_task={own}weather")
+    for task in given, own + "bank", step:
+        eve.denied("GET", f"/api/conversations/bank?for_task={task}")
+
+
 def test_a_conversation_without_an_owner_stays_with_the_caller_that_has_used_it(cluster, customers):
     (lee, kim), id = customers, "old/1%"
     say(lee, "unrelated", id)

@@ -85,10 +85,11 @@ struct Conversation {
         }
     }
 
-    /// Whether a worker may use a conversation that its task does not name: one that is new, or that it has written.
+    /// Whether a worker may use a conversation that the owner has not named: one that is new, or that only it has written.
     static func isOpen(_ keys: StoredKeys, to verb: Grant.Verb, _ tx: borrowing Transaction) -> Bool {
         if OwnerChoice.coversAll(to: verb, tx) { return true }
-        let names = keys.names(tx)
-        return names.isEmpty || names.contains { keys.writer(of: $0, tx) == tx.caller.owner }
+        return keys.names(tx).allSatisfy {
+            $0 == UnownedConversations.callersKey || keys.writer(of: $0, tx) == tx.caller.owner
+        }
     }
 }

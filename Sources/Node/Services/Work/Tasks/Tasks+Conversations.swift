@@ -17,7 +17,7 @@ package struct ConversationOwner: Hashable, Sendable {
 }
 
 extension Tasks {
-    /// The owner and the `conversation_id` of a task on which the caller works.
+    /// The owner of a task on which the caller works, and its `conversation_id` if that owner has chosen it.
     ///
     /// Work that an agent starts for its task has the same owner, so an agent that delegates keeps its callers apart.
     ///
@@ -36,13 +36,31 @@ extension Tasks {
                 .forbidden, "for_task: the caller does not work on the task \(task.shown); use the client of that task",
                 field: "for_task")
         }
-        let id = (try? input(of: state, tx))?.conversation
-        guard let origin = state.starters.origin else { return (Self.owner(of: state, tx), id) }
-        if let first = try find(origin.task, tx), first.created.milliseconds == origin.createdMs {
-            return (Self.owner(of: first, tx), id)
-        }
+        let (owner, first) = try origin(of: state, tx)
+        guard let id = (try? input(of: state, tx))?.conversation else { return (owner, nil) }
+        // An agent that could choose the id for work of its own would reach all conversations of the owner.
+        if state.owners.allSatisfy({ $0 == owner.name }) { return (owner, id) }
+        guard let first, conversation(namedFor: first, tx) == id else { return (owner, nil) }
+        return (owner, id)
+    }
+
+    /// The owner of a task's conversations, and the task that it has started, unless that is no longer kept.
+    private mutating func origin(of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> (
+        owner: ConversationOwner, task: Name?
+    ) {
         let own = Self.owner(of: state, tx)
-        return (own.name.isEmpty ? own : origin.starter.map(ConversationOwner.init) ?? own, id)
+        guard let origin = state.starters.origin else { return (own, state.id) }
+        if let first = try find(origin.task, tx), first.created.milliseconds == origin.createdMs {
+            return (Self.owner(of: first, tx), first.id)
+        }
+        return (own.name.isEmpty ? own : origin.starter.map(ConversationOwner.init) ?? own, nil)
+    }
+
+    /// The `conversation_id` in the request that has started a task, or the first execution above it.
+    private func conversation(namedFor task: Name, _ tx: borrowing Transaction) -> Name? {
+        guard let (id, _) = task.executionAndPart else { return board.index.all[task]?.summary.conversation }
+        guard let entry = workflows.index.all[workflows.index.root(of: id)] else { return nil }
+        return entry.isForPostedTask ? conversation(namedFor: entry.workflow, tx) : entry.conversation
     }
 
     private static func owner(of state: TaskState, _ tx: borrowing Transaction) -> ConversationOwner {

@@ -6,7 +6,7 @@ import ServiceKit
 /// Who may read a task without the grant `read task` (docs/reference/ownership.md).
 extension TaskState {
     /// Its poster, or the starter and definers of its execution.
-    private var owners: [Name] { offer?.owners ?? [poster] }
+    var owners: [Name] { offer?.owners ?? [poster] }
 
     /// Its owners and latest workers, and while it is open, the agents that may claim it.
     var readers: WorkReaders {
