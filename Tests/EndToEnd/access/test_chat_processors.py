@@ -89,6 +89,17 @@ def test_a_message_is_refused_unless_the_processor_accepts_it(cluster, callers):
     assert send(Board(cluster, callers, timeout_ms=10, otherwise="store")).status_code == 201
 
 
+@pytest.mark.parametrize("data", [REDACTED, False, [REDACTED], {"message": REDACTED}])
+def test_a_reply_that_is_no_object_stores_nothing(cluster, callers, data):
+    board = Board(cluster, callers)
+    with ThreadPoolExecutor() as pool:
+        sent = pool.submit(cluster[0].post, f"/api/chats/{board.id}/messages", {"content": ORIGINAL}, headers=callers["bob"])
+        [request] = poll(lambda: board.read(board.topic, "operator"), 20, "the message is published for review")
+        cluster[1].emit({"topic": request["response_topic"], "correlation_id": request["correlation_id"], "type": "reviewed",
+                         "source": "ada", "data": data})
+        assert sent.result().status_code == 503
+
+
 def test_a_private_message_does_not_bypass_a_required_review(cluster, callers):
     def whisper(board: Board) -> int:
         message = {"content": ORIGINAL, "to": "ada", "is_private": True}

@@ -164,9 +164,12 @@ extension Chats {
         if let reason = reply["refuse"], reason != .null, reason != .bool(false) {
             throw .forbidden("the message was refused on \(message.processor.topic.shown): \(reason.plain)")
         }
-        guard case .object(let fields)? = try? JSONValue(message.body),
-            case .object(let changes) = reply["message"] ?? reply
-        else { return message.body }
+        guard reply != .null, case .object(let fields)? = try? JSONValue(message.body) else { return message.body }
+        guard case .object(let changes) = reply["message"] ?? reply else {
+            throw .unavailable(
+                "the processor on \(message.processor.topic.shown) sent an invalid reply: expected an object with the "
+                    + "fields to change, or {} to accept the message")
+        }
         let kept = changes.filter { !fixed.contains($0.key) }
         let replaced = Set(kept.map { Name($0.key) })
         return JSONValue.object(fields.filter { !replaced.contains(Name($0.key)) } + kept).encoded()
