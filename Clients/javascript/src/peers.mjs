@@ -72,9 +72,12 @@ export class Peers {
    */
   note(write, node, reply, mayBeAlone) {
     const copies = reply.headers.get("Hypha-Ack");
-    if (!mayBeAlone) {
-      if (copies && copies !== "mem:1" && !this.singleCopies.accepts(node)) this.singleCopies.confirm(node);
-    } else if (copies === "mem:1" && this.singleCopies.add(write, node, reply)) {
+    if (copies !== "mem:1") {
+      if (copies && !mayBeAlone && !this.singleCopies.accepts(node)) this.singleCopies.confirm(node);
+      return;
+    }
+    // A node can lose its peers while a write waits for them.
+    if ((mayBeAlone || this.#routing.nodes().length > 1) && this.singleCopies.add(write, node, reply)) {
       this.#routing.warn(new SingleCopy(`${node} has no peer, so writes have only one copy until it reaches one`));
     }
   }

@@ -131,6 +131,25 @@ class JavaScriptClient(LineProcess):
         return self.receive()
 
 
+def test_a_write_during_which_the_node_loses_its_peers_follows_its_client(tmp_path):
+    with KeyedCluster(tmp_path) as cluster, contextlib.closing(JavaScriptClient(cluster.urls, cluster.token("bob"))) as bob:
+        ada, (lone, *others) = cluster.agent("ada"), cluster.nodes
+        ada.publish("python", "t", 0)
+        bob.call("publish", "javascript", "t", 0)
+        eventually(lambda: all(published(node, "python") and published(node, "javascript") for node in others), "all have the first")
+        for node in others:
+            node.kill()
+        bob.send(["publish", "javascript", "t", 1])
+        ada.publish("python", "t", 1)
+        bob.receive()
+        lone.kill()
+        for node in others:
+            node.restart()
+        ada.publish("python", "t", 2)
+        bob.call("publish", "javascript", "t", 2)
+        eventually(lambda: published(others[0], "python") == published(others[0], "javascript") == [0, 1, 2], "none is lost")
+
+
 def test_writes_with_one_copy_follow_their_client_and_overwrite_nothing(tmp_path, caplog):
     with KeyedCluster(tmp_path) as cluster, contextlib.closing(JavaScriptClient(cluster.urls, cluster.token("bob"))) as bob:
         ada, (lone, other, _) = cluster.agent("ada"), cluster.nodes

@@ -99,10 +99,13 @@ class Peers:
 
     def note(self, write: Write, node: str, reply: Reply, *, may_be_alone: bool) -> None:
         """Takes note of a successful response. `may_be_alone` is false if the request had `Prefer: peer`."""
-        if not may_be_alone:
-            if reply.header("Hypha-Ack") is not None and not self.single_copies.accepts(node):
+        if (copies := reply.header("Hypha-Ack")) != "mem:1":
+            if not (self.single_copies.is_empty() or copies is None or may_be_alone or self.single_copies.accepts(node)):
                 self.single_copies.confirm(node)
-        elif reply.header("Hypha-Ack") == "mem:1" and self.single_copies.add(write, node, reply, self._nodes.clock_of(node)):
+            return
+        # A node can lose its peers while a write waits for them.
+        is_in_cluster = may_be_alone or len(self._nodes.urls) > 1
+        if is_in_cluster and self.single_copies.add(write, node, reply, self._nodes.clock_of(node)):
             logger.warning("%s has no peer, so writes have only one copy until it reaches one", node)
 
     async def resend(self, node: str) -> None:

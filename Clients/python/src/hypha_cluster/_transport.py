@@ -471,7 +471,7 @@ class Transport:
                 if prefers and error.field == "Prefer":
                     raise NoPeer(node) from None
                 raise
-            if wants_peer and (may_be_alone or not peers.single_copies.is_empty()):
+            if wants_peer:
                 peers.note(write, node, reply, may_be_alone=may_be_alone)
             return reply
 

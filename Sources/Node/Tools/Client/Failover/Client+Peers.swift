@@ -52,8 +52,9 @@ extension Client {
                 if prefers, error.isNotReady, error.field == "Prefer" { throw NoPeer(node: node) }
                 throw error
             }
-            if mayBeAlone, response.hasOneCopy {
-                noteSingleCopy(request, response)
+            if response.hasOneCopy {
+                // A node can lose its peers while a write waits for them.
+                if mayBeAlone || nodes.count > 1 { noteSingleCopy(request, response) }
             } else if prefers, response.ack != nil {
                 shared.singleCopies.withLock { if !$0.accepts(node, now: .now) { $0.confirm(node) } }
             }
