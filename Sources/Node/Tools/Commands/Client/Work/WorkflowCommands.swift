@@ -94,9 +94,19 @@ struct WorkflowRunCommand: AsyncCommand {
 
     func execute() async throws {
         let (client, task) = options.starting()
-        let body: JSONValue = ["input": input, "concurrency_key": .optional(key), "for_task": .optional(task)]
-        let run = try await client.request(
-            .post, "/api/workflows/\(name)/execute", body: body, retry: .withIdempotencyKey)
+        let id = Client.randomID()
+        let body: JSONValue = [
+            "id": .string(id), "input": input, "concurrency_key": .optional(key), "for_task": .optional(task),
+        ]
+        let run: JSONValue
+        do {
+            run = try await client.request(.post, "/api/workflows/\(name)/execute", body: body, retry: .idempotent)
+        } catch {
+            if (error as? APIError)?.status ?? 0 >= 500 || (error as? ConnectionError)?.mayHaveBeenReceived == true {
+                printError("the workflow may have started; before you run it again, see `hypha execution show \(id)`")
+            }
+            throw error
+        }
         await ExecutionText.show(run, options)
         guard run["status"]?.string == "completed" else { throw ExitCode.failure }
     }
