@@ -9,6 +9,7 @@ import functools
 import gzip
 import hashlib
 import http.client
+import importlib
 import io
 import logging
 import queue
@@ -33,7 +34,7 @@ import pydantic
 import pytest
 import requests
 from hypha_cluster import Client, register_codec, step
-from hypha_cluster._durable import arguments, holdings
+from hypha_cluster._durable import arguments, forms, holdings
 from hypha_cluster._frameworks import AgentRun, runs
 
 from support.durable_engine import Execution, do
@@ -333,3 +334,14 @@ def test_a_tool_may_read_a_document_and_use_a_client(monkeypatch, case):
 def test_the_change_of_a_tool_inside_a_deque_is_restored(monkeypatch):
     function = run_tool(monkeypatch, execution := Execution(), *CHANGES["deque"])
     assert list(execution.value(function)) == [[1, 2]]
+
+
+def test_a_package_that_an_installer_has_put_in_any_folder_is_a_library(tmp_path, monkeypatch):
+    for name in "vendored", "handwritten":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "__init__.py").write_text("class Table: pass")
+    (tmp_path / "vendored-1.dist-info").mkdir()
+    (tmp_path / "vendored-1.dist-info/RECORD").write_text("vendored/__init__.py,,\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    kinds = [forms.kind_of(importlib.import_module(name).Table, frozenset()) for name in ("vendored", "handwritten")]
+    assert kinds == [forms.Kind.LIBRARY, forms.Kind.OWN]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import importlib.metadata
 import os
 import re
 import sys
@@ -41,6 +42,16 @@ def is_installed(path: str) -> bool:
 def is_of_library(kind: type) -> bool:
     path = getattr(sys.modules.get(kind.__module__), "__dict__", {}).get("__file__")
     return is_installed(path) if path else kind.__module__.partition(".")[0] in sys.stdlib_module_names
+
+
+@functools.cache
+def is_distributed(package: str) -> bool:
+    """Whether an installer has put a package where it is, which may be any folder, as with `pip install --target`."""
+    path = getattr(sys.modules.get(package), "__dict__", {}).get("__file__") or ""
+    if not path.endswith(f"{os.sep}__init__.py"):
+        return False
+    beside = importlib.metadata.distributions(path=[str(Path(path).parents[1])])
+    return any(f"\n{package}/__init__.py," in f"\n{it.read_text('RECORD')}" for it in beside)
 
 
 def code_version(function: Any) -> str:

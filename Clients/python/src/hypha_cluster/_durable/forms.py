@@ -31,7 +31,7 @@ from typing import Any, TypeVar, cast
 import pydantic
 
 from .._codecs import registered_codec
-from .._version import is_installed, is_of_library
+from .._version import is_distributed, is_installed, is_of_library
 from . import objects
 from .results import SCALARS, STANDARD_VALUES, fields_of
 
@@ -83,7 +83,8 @@ def _has_any(kind: type, methods: tuple[str, ...]) -> bool:
 
 @_cached
 def _is_foreign(kind: type, packages: frozenset[str]) -> bool:
-    return is_of_library(kind) and kind.__module__.partition(".")[0] not in packages
+    package = kind.__module__.partition(".")[0]
+    return package not in packages and (is_of_library(kind) or is_distributed(package))
 
 
 def _is_third_party(kind: type, packages: frozenset[str]) -> bool:
