@@ -13,7 +13,7 @@ from hypha_cluster._consumer import retry_delay
 from hypha_cluster.testing import eventually, serving
 
 from support.access import Guarded
-from support.cluster import clean_environment
+from support.cluster import clean_environment, hypha_binary
 from support.history import SMALL_LOG, flood
 from support.scenario import unique
 
@@ -111,6 +111,55 @@ def test_a_cancelled_receive_and_a_cancelled_task_lose_nothing(bob):
 
     asyncio.run(main())
     assert bob.counts() == (0, 0)
+
+
+def test_the_messages_that_a_loop_has_not_reached_come_again(bob):
+    with bob.client() as me:
+        for _ in me.receive():
+            break
+        with contextlib.suppress(ZeroDivisionError):
+            for message in me.receive():
+                assert me.receive() == [], "the loop keeps its messages"
+                1 / (message.content - 1)
+    assert bob.counts() == (1, 0) and contents(bob.observer.receive()) == [2]
+
+
+@pytest.mark.parametrize("ending", ["cancel", "close", "timeout"])
+def test_a_loop_that_is_interrupted_keeps_its_current_message(bob, ending):
+    async def main():
+        async with bob.client(AsyncClient) as me:
+            is_stuck = asyncio.Event()
+
+            async def work():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None) as limit:
+                        for message in await me.receive():
+                            if message.content == 1:
+                                is_stuck.set()
+                                limit.reschedule(0 if ending == "timeout" else None)
+                                await asyncio.Event().wait()
+
+            worker = asyncio.create_task(work())
+            await (worker if ending == "timeout" else is_stuck.wait())
+            if ending == "cancel":
+                worker.cancel()
+
+    asyncio.run(main())
+    assert contents(bob.observer.receive()) == [1, 2]
+
+
+def test_a_close_at_exit_after_a_crash_acknowledges_nothing(bob):
+    script = "import atexit, hypha_cluster; me = hypha_cluster.Client(); atexit.register(me.close); [1 / it.content for it in me.receive()]"
+    variables = clean_environment() | {"HYPHA_NODES": ",".join(bob.urls), "HYPHA_TOKEN": bob.token}
+    assert "ZeroDivisionError" in subprocess.run([sys.executable, "-c", script], env=variables, capture_output=True, text=True).stderr
+    assert contents(bob.observer.receive(wait=40)) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("output", [">/dev/full", ">&-"])
+def test_the_command_keeps_the_messages_that_it_cannot_print(bob, output):
+    variables = clean_environment() | {"HYPHA_NODES": ",".join(bob.urls), "HYPHA_TOKEN": bob.token}
+    done = subprocess.run(["sh", "-c", f'"$0" message receive --agent {bob.name} {output}', hypha_binary()], env=variables)
+    assert done.returncode == 1 and bob.counts() == (3, 0)
 
 
 def test_a_task_acknowledges_its_messages_only_if_it_succeeds(bob):

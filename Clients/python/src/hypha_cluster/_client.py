@@ -10,6 +10,7 @@ from ._attempt import Attempt
 from ._chat_client import ChatClient
 from ._context_client import ContextClient
 from ._event_client import EventClient
+from ._inbox import Caller, current_caller
 from ._loop import on_io_loop
 from ._mailbox_client import MailboxClient
 from ._schedule_client import ScheduleClient
@@ -47,7 +48,7 @@ class AsyncClient(
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self._close(has_failed=kind is not None)
+        await self._close(current_caller(), has_failed=kind is not None)
 
     async def aclose(self) -> None:
         """Ends the client's subscriptions and streams, and closes its connections, which ends the agent's presence.
@@ -55,11 +56,11 @@ class AsyncClient(
         It acknowledges the messages of `receive`, or returns them if an exception is being handled, as in a `finally`
         block. It raises `EventsMissed` if a subscription has had a gap that nothing has reported.
         """
-        await self._close(has_failed=sys.exc_info()[0] is not None)
+        await self._close(current_caller(), has_failed=sys.exc_info()[0] is not None)
 
-    async def _close(self, *, has_failed: bool) -> None:
+    async def _close(self, closer: Caller, *, has_failed: bool) -> None:
         try:
-            if settling := self._end_messages(has_failed=has_failed):
+            if settling := self._end_messages(has_failed=has_failed, closer=closer):
                 await on_io_loop(settling)
         finally:
             await super().aclose()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 import weakref
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -27,6 +29,32 @@ _CLOSING_TIME = 10.0
 Caller: TypeAlias = "threading.Thread | asyncio.Task[Any]"
 
 
+class Messages(list[Message]):
+    """A list that notes how far a loop over it has come, so that the rest can return to the mailbox."""
+
+    #: The identities of the messages that no loop has finished; None until the first loop.
+    unfinished: set[int] | None = None
+    running_loops = 0
+
+    def __iter__(self) -> Iterator[Message]:
+        if self.unfinished is None:
+            self.unfinished = {id(message) for message in super().__iter__()}
+        self.running_loops += 1
+        message = None
+        try:
+            for message in super().__iter__():
+                yield message
+                self.unfinished.discard(id(message))
+        finally:
+            self.running_loops -= 1
+            # The loop may have been left in the middle, as with `break`.
+            if not _is_being_cancelled():
+                self.unfinished.discard(id(message))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (self.copy(),)
+
+
 @dataclass(eq=False)
 class Batch:
     """The messages of one `receive`. They are `held` from the moment that the application has them."""
@@ -36,9 +64,16 @@ class Batch:
     state: Literal["coming", "held", "done", "returned"] = "coming"
     #: The mailbox, once a request may have leased messages from it.
     path: str | None = None
-    messages: list[Message] = field(default_factory=list)
-    stamps: list[str] = field(default_factory=list)
+    messages: Messages = field(default_factory=Messages)
+    #: By the identity of their messages.
+    stamps: dict[int, str] = field(default_factory=dict)
     renewals: asyncio.Future[None] | None = None
+
+    def finish(self) -> None:
+        """Marks it as done, except for the messages that a loop has not finished."""
+        for identity in list(self.messages.unfinished or ()):
+            self.stamps.pop(identity, None)
+        self.state = "done"
 
 
 class Inbox:
@@ -60,15 +95,23 @@ class Inbox:
         return not self._batches
 
     def begin(self, caller: Caller) -> Batch:
-        self.finish(caller)
+        for earlier in self._held_for(caller):
+            if not earlier.messages.running_loops:
+                earlier.finish()
         self._batches.append(batch := Batch(caller))
         return batch
 
     def finish(self, caller: Caller) -> None:
-        """Marks the batches of a caller as done, and those of callers that have ended well."""
-        for batch in list(self._batches):
-            if batch.state == "held" and (batch.caller is caller or _has_returned(batch.caller)):
+        """A running loop continues with the rest of its messages, so those must not return to the mailbox."""
+        for batch in self._held_for(caller):
+            if batch.messages.running_loops:
                 batch.state = "done"
+            else:
+                batch.finish()
+
+    def _held_for(self, caller: Caller) -> list[Batch]:
+        """The batches of a caller, and those of callers that have ended well."""
+        return [it for it in list(self._batches) if it.state == "held" and (it.caller is caller or _has_returned(it.caller))]
 
     def hand_over(self, batch: Batch) -> list[Message]:
         if not batch.messages:
@@ -83,11 +126,16 @@ class Inbox:
         batch.state = "returned"
         submit(self.try_to_settle(retry_timeout=0))
 
-    def end(self, *, has_failed: bool) -> None:
-        """Decides about all batches, because the client or its task is ending."""
+    def end(self, *, has_failed: bool, closer: Caller | None) -> None:
+        """Decides about all batches, because a caller closes the client. Without `closer`, the client's task has ended."""
         for batch in list(self._batches):
-            if batch.state == "held":
-                batch.state = "returned" if has_failed or _has_failed(batch.caller) else "done"
+            if batch.state != "held":
+                continue
+            may_be_working = closer not in (None, batch.caller) and not _has_returned(batch.caller)
+            if has_failed or _has_failed(batch.caller) or (may_be_working and batch.messages.unfinished is None):
+                batch.state = "returned"
+            else:
+                batch.finish()
 
     def _watch(self, caller: Caller) -> None:
         if caller in self._watched:
@@ -130,8 +178,8 @@ class Inbox:
         for fields in leased:
             if size < MAX_VALUE_BYTES:
                 loader = Loader(self._transport)
-                batch.messages.append(Message.model_validate(await loader.resource(fields)))
-                batch.stamps.append(fields["stamp"])
+                batch.messages.append(message := Message.model_validate(await loader.resource(fields)))
+                batch.stamps[id(message)] = fields["stamp"]
                 size += loader.used_bytes
 
     async def _renew(self, batch: Batch) -> None:
@@ -157,7 +205,7 @@ class Inbox:
                 if batch.renewals is not None:
                     batch.renewals.cancel()
                 if batch.path is not None:
-                    stamps = batch.stamps if batch.state == "done" else []
+                    stamps = list(batch.stamps.values()) if batch.state == "done" else []
                     await self._post(batch, "ack", {"lease": batch.lease, "stamps": stamps}, retry_timeout=retry_timeout)
                 self._batches.remove(batch)
 
@@ -191,7 +239,18 @@ class _ThreadFailures:
             cls._is_watching, threading.excepthook = True, note
 
 
+def _is_being_cancelled() -> bool:
+    """Python 3.10 cannot tell."""
+    with contextlib.suppress(RuntimeError, AttributeError):
+        task: Any = asyncio.current_task()
+        return bool(task.cancelling())
+    return False
+
+
 def _has_failed(caller: Caller) -> bool:
+    if caller is threading.main_thread():
+        # The handlers of `atexit` run after the interpreter has noted an uncaught exception.
+        return not threading.main_thread().is_alive() and hasattr(sys, "last_value")
     if isinstance(caller, threading.Thread):
         return caller in _ThreadFailures.threads
     return caller.done() and (caller.cancelled() or caller.exception() is not None)

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from typing import Any, cast
 
 from ._base_client import BaseClient
-from ._inbox import Inbox, current_caller
+from ._inbox import Caller, Inbox, current_caller
 from ._loop import on_io_loop
 from ._values import Duration, present, random_id
 from .models import Message
@@ -34,6 +34,7 @@ class MailboxClient(BaseClient):
 
         Closing the client without an exception acknowledges them too. Until then they are leased, however long that
         takes. They are offered again if their thread or asyncio task fails or is cancelled, or if the process ends.
+        So are those that a loop over them has not reached.
 
         Raises `EventsMissed` once if the mailbox has dropped messages.
         """
@@ -59,9 +60,9 @@ class MailboxClient(BaseClient):
     def _has_inbox(self) -> bool:
         return "_inbox" in vars(self)
 
-    def _end_messages(self, *, has_failed: bool) -> Coroutine[Any, Any, None] | None:
+    def _end_messages(self, *, has_failed: bool, closer: Caller | None = None) -> Coroutine[Any, Any, None] | None:
         """Returns the work for the I/O loop that acknowledges or returns all messages, if there are any."""
         if not self._has_inbox or self._inbox.is_empty:
             return None
-        self._inbox.end(has_failed=has_failed)
+        self._inbox.end(has_failed=has_failed, closer=closer)
         return self._inbox.try_to_settle()

@@ -67,13 +67,13 @@ class Client:
 
     def close(self) -> None:
         """See `AsyncClient.aclose`."""
-        block(self._async._close(has_failed=sys.exc_info()[0] is not None))
+        block(self._async._close(threading.current_thread(), has_failed=sys.exc_info()[0] is not None))
 
     def __enter__(self) -> Client:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        block(self._async._close(has_failed=kind is not None))
+        block(self._async._close(threading.current_thread(), has_failed=kind is not None))
 
     def receive(self, *, wait: Duration = 0, limit: int | None = None) -> list[Message]:
         """See `AsyncClient.receive`."""

@@ -43,7 +43,7 @@ final class Subprocess: Sendable {
         input = continuation
         // A program need not read its input, so errors are ignored.
         Task { [pipe = ours[0]] in
-            for await bytes in chunks { await onNewThread { writeAll(bytes, to: pipe) } }
+            for await bytes in chunks { await onNewThread { _ = writeAll(bytes, to: pipe) } }
             close(pipe)
         }
     }

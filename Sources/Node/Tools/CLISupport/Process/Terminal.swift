@@ -29,8 +29,9 @@ package func isOutputClosed() -> Bool {
 /// Writes a line to standard error, after the program's name.
 package func printError(_ text: String) { writeAll(Array("hypha: \(text)\n".utf8), to: STDERR_FILENO) }
 
-/// Writes all bytes and waits for a slow reader. If the reader is gone, the rest is dropped.
-package func writeAll(_ bytes: [UInt8], to descriptor: Int32) {
+/// Writes all bytes and waits for a slow reader. Returns false if it has dropped some, as when the reader is gone.
+@discardableResult
+package func writeAll(_ bytes: [UInt8], to descriptor: Int32) -> Bool {
     var written = 0
     while written < bytes.count {
         let count = bytes.withUnsafeBytes {
@@ -40,11 +41,12 @@ package func writeAll(_ bytes: [UInt8], to descriptor: Int32) {
             written += count
         } else if errno == EAGAIN {  // another program made the terminal non-blocking
             var waiting = pollfd(fd: descriptor, events: Int16(POLLOUT), revents: 0)
-            if poll(&waiting, 1, 1_000) <= 0 { return }
+            if poll(&waiting, 1, 1_000) <= 0 { return false }
         } else if errno != EINTR {
-            return
+            return false
         }
     }
+    return true
 }
 
 /// Escapes the control characters in `text` (`\n`, `\u{1b}`), so that it stays on one line and cannot control the

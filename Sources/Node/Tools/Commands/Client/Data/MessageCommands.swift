@@ -1,4 +1,5 @@
 import CLISupport
+import Glibc
 import HyphaClient
 import JSON
 
@@ -41,12 +42,15 @@ struct MessageReceiveCommand: AsyncCommand {
     }
 
     func execute() async throws {
+        let unwritable = Problem("standard output is closed or full; the messages stay in the mailbox")
+        if isOutputClosed() { throw unwritable }
         try await options.identified(for: Self.self).client.withInbox { inbox in
             for message in try await inbox.receive(wait: .milliseconds(waitMs ?? 0)) {
                 let text = "\(cell(message["sender"])): \(message["content"]?.plain ?? "")"
-                printOutput(options.json ? line(message) : printable(text) + "\n")
+                let output = options.json ? line(message) : printable(text) + "\n"
+                guard writeAll(Array(output.utf8), to: STDOUT_FILENO) else { throw unwritable }
             }
-            if isOutputClosed() { throw Problem("standard output is closed; the messages stay in the mailbox") }
+            if isOutputClosed() { throw unwritable }
         }
     }
 }
