@@ -51,7 +51,7 @@ async def write(client, operator, number: int):
     await client.publish("orders", "placed", [number, "x" * 30_000])
     await client.set_context(str(number), content(number))
     await client.send("bob", number)
-    await client.send_to_chat("desk", number, private_to="bob")
+    await (await client.chat("desk", join=False)).say(number, to="bob", private=True)
     await operator.request("POST", "/api/accounts/bob/grants", {"id": str(uuid.uuid4()), "amount": 1}, idempotent=True)
     await client.start(order, number, id=f"order-{number}")
     # The other workflows wait until the upgrade is over.
@@ -88,7 +88,7 @@ async def collect(items, number) -> list[int]:
 async def check(url: str, total: int):
     async with hypha.AsyncClient([url], agent="bob") as bob:
         await expect(f"the history at {url}", lambda: collect(bob.history("orders"), lambda event: event.data[0]), total)
-        await expect(f"the chat at {url}", lambda: collect(bob.chat_messages("desk"), lambda message: message.content), total)
+        await expect(f"the chat at {url}", lambda: collect(bob.paginate("/api/chats/desk/messages"), lambda message: message["content"]), total)
         await expect(f"the list of executions at {url}", lambda: collect(bob.executions(workflow="order", status="completed"),
                                                                        lambda run: int(run.id.removeprefix("order-"))), total)
         assert (await bob.request("GET", "/api/accounts/bob"))["balance"] == total
@@ -105,7 +105,7 @@ async def main():
     serving = asyncio.create_task(worker.serve())
     await ada.register()
     await bob.register()
-    await ada.create_chat(["ada", "bob"], id="desk")
+    await ada.chat("desk", create=True, members=["bob"])
     for client in clients:
         await expect("the list of chats", lambda: collect(client.chats(), lambda _: 0), 1)
     streamed, consumed, mail = [], [], []

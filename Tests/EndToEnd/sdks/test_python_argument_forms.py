@@ -84,6 +84,7 @@ class Delivery:
 CHANGES = {
     "mail": (mail, attach),
     "header": (mail, lambda it: it.replace_header("To", "bob")),
+    "note": (ValueError, lambda it: it.add_note("seen")),
     "MIME": (MIMEMultipart, lambda it: it.attach(MIMEText("a"))),
     "element": (invoice, lambda it: it[0].set("to", "bob")),
     "tree": (lambda: ElementTree.ElementTree(invoice()), lambda it: it.getroot().clear()),

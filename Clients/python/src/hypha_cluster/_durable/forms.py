@@ -349,7 +349,7 @@ class Forms:
         def is_cache(name: str) -> bool:
             member = inspect.getattr_static(kind, str(name), None)
             is_descriptor = hasattr(type(member), "__get__") and not inspect.ismemberdescriptor(member)
-            return is_descriptor or (is_library and str(name).startswith("_"))
+            return is_descriptor or (is_library and str(name).startswith("_") and not str(name).endswith("__"))
 
         kept = {name: attributes.get(name, ...) for name in first if name in attributes or not is_cache(name)}
         return kept | {name: it for name, it in attributes.items() if name not in kept and not is_cache(name)}
