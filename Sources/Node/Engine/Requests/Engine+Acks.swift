@@ -237,8 +237,8 @@ extension Engine {
             var reached = acks.takeReached(by: tally, in: cluster.replication) {
                 blobs.holders($0, me: settings.replica) ?? []
             }
-            // These get the same response as a write that arrives now.
-            if !acks.isEmpty, !isLeaving, goalOfPeer.needed == 1 {
+            // A write that has begun with a peer in sight waits on while that peer is only suspected.
+            if !acks.isEmpty, !isLeaving, min(cluster.membership.presentCount, tally.sizes.members) < 2 {
                 let alone = acks.takeWaitersForPeer {
                     blobs.holders($0, me: settings.replica)?.contains(settings.replica) == true
                 }
