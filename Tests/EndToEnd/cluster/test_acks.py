@@ -125,7 +125,7 @@ def test_an_invalid_level_is_refused_with_the_valid_choices(three, bad):
     for query, headers in variants:
         reply = node.post("/api/events" + query, event(), headers=headers)
         assert reply.status_code == 400, (bad, reply.text)
-        for choice in "local", "majority", "mem:", "--data":
+        for choice in "local", "majority", "mem:", "data directory":
             assert choice in reply.json()["message"]
 
 
