@@ -168,13 +168,13 @@ def test_workers_and_approvers_see_only_their_steps_of_an_execution(cluster, lee
 
 
 def test_the_worker_of_a_step_without_an_input_sees_the_results_that_lead_to_it(cluster, lee):
-    workers = {step: worker(cluster) for step in ("first", "aside", "second", "third")}
+    workers = {name: worker(cluster) for name in ("first", "aside", "second", "third")}
     needs, id = {"second": ["first"], "third": ["second"]}, secret()
-    steps = [{"id": step, "agent_id": it.name, "depends_on": needs.get(step, [])} for step, it in workers.items()]
+    steps = [{"id": name, "agent_id": it.name, "depends_on": needs.get(name, [])} for name, it in workers.items()]
     lee.ok("POST", "/api/executions?wait_ms=0", {"id": id, "input": "frogs", "steps": steps})
-    for step, client in workers.items():
+    for name, client in workers.items():
         task = take(client)
-        client.ok("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": step, "metadata": {"by": step}})
+        client.ok("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": name, "metadata": {"by": name}})
     seen = workers["third"].ok("GET", f"/api/executions/{id}?wait_ms=20000")
     assert (seen["input"], seen["step_results"]) == ("frogs", {"first": "first", "second": "second"})
     assert [it["result_metadata"]["by"] for it in seen["steps"]] == ["first", "second", "third"]
