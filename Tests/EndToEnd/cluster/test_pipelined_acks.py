@@ -65,7 +65,7 @@ def test_refusals_and_duplicates_keep_their_place_among_waiting_posts(make_clust
 
 def test_each_post_gets_its_own_level_and_a_read_sees_the_posts_before_it(make_cluster):
     nodes = start(make_cluster)
-    levels = [("?ack=3", {"3"}), ("", {None}), ("?ack=mem:3", {"mem:3"}), ("?ack=2", {"2", "3"})] * 2
+    levels = [("?ack=3", {"3"}), ("?ack=local", {None}), ("", {"mem:2", "mem:3"}), ("?ack=mem:3", {"mem:3"}), ("?ack=2", {"2", "3"})] * 2
     runs = [(query, reached, events(20)) for query, reached in levels]
     with Wire(nodes[0].host, nodes[0].http, seconds=30) as wire:
         for query, _, bodies in runs:

@@ -99,5 +99,5 @@ def test_collected_answers_make_room_for_more(one):
     holder = Holder.of_task(one)
     for number in range(10):
         holder.append(begin("question", f"ask#{number}", input="More?"))
-        call(one, "POST", f"/api/tasks/{holder.id}/input", {"text": "x" * 950_000})
+        call(one, "POST", f"/api/tasks/{holder.id}/input", {"text": "x" * 950_000, "step": f"ask#{number}"})
         assert list(answers(holder.collect())) == [f"ask#{number}"]

@@ -125,6 +125,7 @@ def test_requests_that_reach_their_coordinator_late_do_not_affect_new_work(world
 
     old = start()
     settle([ada, bob])
+    ada.session.headers["Hypha-Ack"] = "local"
     world.separate([ada], [bob])
     with ThreadPoolExecutor(len(late)) as pool:
         sent = [pool.submit(httpx.request, method, bob.url + path, json=body, timeout=30) for method, path, body in late]
