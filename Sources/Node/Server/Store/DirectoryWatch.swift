@@ -9,6 +9,8 @@ struct DirectoryWatch: Sendable {
     static let interval: UInt64 = 1_000_000
 
     private let path: String
+    /// The open directory, which still leads to the node's files when they have been moved.
+    private let directory: Int32
     private let reserve: DiskReserve?
     /// The inodes of the files that a start needs, by their names.
     private var inodes: [String: ino_t] = [:]
@@ -18,9 +20,9 @@ struct DirectoryWatch: Sendable {
     /// The next full check is due at this time, or after this many further bytes.
     private var due: (at: UInt64, bytes: Int) = (0, 0)
 
-    init(_ path: String, files: [DataFile], reserve: DiskReserve?) {
-        (self.path, self.reserve) = (path, reserve)
-        for name in files.map(\.name) { inodes[name] = inode(of: name) }
+    init(_ path: String, opened directory: Int32, files: [DataFile], reserve: DiskReserve?) {
+        (self.path, self.directory, self.reserve) = (path, directory, reserve)
+        for name in files.map(\.name) { inodes[name] = ownInode(of: name) }
         hasKeys = inode(of: KeyFile.name) != nil
     }
 
@@ -30,9 +32,9 @@ struct DirectoryWatch: Sendable {
         switch (job, result) {
         case (.segment(let number, _), .committed):
             let name = DataFile.segment(number).name
-            (inodes[name], newestSegment) = (inode(of: name) ?? 0, name)
+            (inodes[name], newestSegment) = (ownInode(of: name), name)
         case (_, .snapshotSaved(let number)):
-            inodes[DataFile.snapshot(number).name] = inode(of: DataFile.snapshot(number).name) ?? 0
+            inodes[DataFile.snapshot(number).name] = ownInode(of: DataFile.snapshot(number).name)
             due.at = 0
         case (.remove(let files), _):
             for file in files { inodes[file.name] = nil }
@@ -59,6 +61,13 @@ struct DirectoryWatch: Sendable {
         return space
     }
 
+    /// That of the file which this node has written; 0, which no path leads to, if it has been deleted.
+    private func ownInode(of name: String) -> ino_t {
+        var about = stat()
+        return fstatat(directory, name, &about, 0) == 0 ? about.st_ino : 0
+    }
+
+    /// That of the file which the next start would find.
     private func inode(of name: String) -> ino_t? {
         var about = stat()
         return stat("\(path)/\(name)", &about) == 0 ? about.st_ino : nil

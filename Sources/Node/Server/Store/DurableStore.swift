@@ -67,7 +67,7 @@ final class DurableStore {
         reserve?.reclaim()
         // Gives the memory that reading needed back to the system.
         malloc_trim(0)
-        let watch = DirectoryWatch(lock.path, files: try reader.files(), reserve: reserve)
+        let watch = DirectoryWatch(lock.path, opened: lock.directory, files: try reader.files(), reserve: reserve)
         thread = DiskThread(writer, watch: watch, clock: clock, wake: { waker.wake() })
         let history = ArchiveDirectory(parent: lock.path, spare: reserve)
         if settings.archiveBytes > 0 {

@@ -7,6 +7,21 @@ import Transport
 
 @Suite("The disk thread on a real disk")
 struct DiskThreadTests {
+    @Test("A segment that is begun while its directory is elsewhere is found once the directory is back")
+    func movedDirectory() throws {
+        let folder = try Folder()
+        let (directory, elsewhere) = (try DirectoryPath.open(folder.path), folder.path + ".moved")
+        defer { close(directory) }
+        var writer = DiskWriter(SystemFiles(directory: directory), directory: folder.path, clock: MonotonicClock.now)
+        defer { writer.close() }
+        var watch = DirectoryWatch(folder.path, opened: directory, files: [], reserve: nil)
+        try #require(rename(folder.path, elsewhere) == 0)
+        watch.note(.segment(1, [1]), writer.perform(.segment(1, [1])))
+        #expect(watch.missingFile(isThorough: true) == "\(folder.path)/log-0000000000000001")
+        try #require(rename(elsewhere, folder.path) == 0)
+        #expect(watch.missingFile(isThorough: true) == nil)
+    }
+
     @Test("Jobs are done in order, each result wakes the loop, and in the end the file has only the written bytes")
     func real() throws {
         let folder = try Folder()
