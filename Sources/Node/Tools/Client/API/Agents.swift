@@ -37,17 +37,6 @@ extension Client {
         return try await request(.post, "/api/bus/messages", body: body, retry: .withIdempotencyKey)
     }
 
-    /// Removes and returns the messages in the mailbox of ``agent``, waiting up to `wait` for the first one.
-    ///
-    /// A crash or a lost response loses them.
-    @available(*, deprecated, message: "use withInbox, which keeps messages until they are handled")
-    public func takeMessages(wait: Duration = .zero) async throws -> [JSONValue] {
-        var client = self
-        client.requestTimeout += wait
-        let path: Path = "/api/bus/mailbox/\(agentID)/take?wait_ms=\(wait.wholeMilliseconds)"
-        return try await client.request(.post, path).elements ?? []
-    }
-
     /// Returns a value from the shared context, or nil if the key does not exist.
     public func contextValue(_ key: String, in namespace: String) async throws -> JSONValue? {
         do {
