@@ -12,6 +12,8 @@ import http.client
 import importlib
 import io
 import logging
+import mmap
+import os
 import queue
 import re
 import socket
@@ -106,6 +108,10 @@ CHANGES = {
     "writer": (lambda: csv.writer(io.StringIO()), lambda it: it.writerow("a")),
     "archive": (lambda: tarfile.TarFile(fileobj=io.BytesIO(), mode="w"), lambda it: it.addfile(tarfile.TarInfo("a"))),
     "compressed": (lambda: gzip.GzipFile(fileobj=io.BytesIO(), mode="w", mtime=0), lambda it: it.write(b"a")),
+    "mapped": (lambda: mmap.mmap(-1, 8), lambda it: it.__setitem__(0, 1)),
+    "mapped position": (lambda: mmap.mmap(-1, 8), lambda it: it.read(1)),
+    "database in memory": (lambda: sqlite3.connect(":memory:", check_same_thread=False),
+                           lambda it: it.executescript("create table a (b); insert into a values (1)")),
     "file": (lambda: open(__file__), lambda it: next(it)),
 }
 
@@ -151,6 +157,14 @@ def test_an_unchanged_value_is_replayed(case):
         value = CHANGES[case][0]()
         for route in ROUTES.values():
             await route(id, value)
+
+    Execution().replayed(function)
+
+
+def test_writing_a_document_as_text_is_no_change():
+    async def function():
+        document = minidom.parseString("<a><b/></a>")
+        await step(document.toxml)
 
     Execution().replayed(function)
 
@@ -229,9 +243,10 @@ async def lines():
 
 
 FORMLESS = {"generator": lambda: (it for it in "a"), "stream": lines, "reader": lambda: csv.reader(["a"]), "hash": hashlib.sha256,
-            "compressor": zlib.compressobj}
+            "compressor": zlib.compressobj, "directory": os.scandir, "parser": ElementTree.XMLPullParser}
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("route", sorted(ROUTES.keys() - {"argument"}))
 @pytest.mark.parametrize("case", FORMLESS)
 def test_data_without_a_form_is_refused_before_the_step(case, route):
@@ -282,7 +297,7 @@ RESOURCES = {
     "requests": (requests.Session, lambda it: it.cookies.set("a", "b")),
     "OpenAI": (lambda: openai.OpenAI(api_key="k").chat, lambda it: it.completions.with_raw_response),
     "Hypha": (lambda: Client("http://127.0.0.1:1"), lambda it: it.close()),
-    "connection": (lambda: sqlite3.connect(":memory:"), lambda it: it.execute("create table a (b)")),
+    "connection": (lambda: sqlite3.connect(":memory:"), lambda it: it.execute("select 1").fetchall()),
     "cursor": (lambda: sqlite3.connect(":memory:").cursor(), lambda it: it.execute("select 1").fetchall()),
     "socket": (socket.socket, lambda it: it.close()),
     "TLS": (lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), lambda it: it.get_ciphers()),

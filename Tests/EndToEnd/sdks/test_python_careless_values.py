@@ -10,6 +10,7 @@ import io
 import itertools
 import random
 import sqlite3
+import tempfile
 import time
 from datetime import datetime, timedelta
 from pathlib import PurePath
@@ -219,7 +220,7 @@ def a_transaction(commits=False):
         if commits:
             connection.commit()
 
-    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+    with tempfile.NamedTemporaryFile() as file, contextlib.closing(sqlite3.connect(file.name)) as connection:
         connection.execute("create table entries (amount)")
         step(insert, connection, -5).result()
         step(insert, connection, 5, name="pay").result()

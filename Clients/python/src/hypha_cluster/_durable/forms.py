@@ -45,7 +45,7 @@ _RESOURCE_METHODS = ("__aenter__", "__await__", "acquire", "connect", "fileno", 
 _CONTENT_METHODS = ("getvalue", "__array__", "__array_interface__")
 _SIZE_METHODS = ("__len__", "__next__", "__anext__", *_CONTENT_METHODS)
 #: With one of these, an object without a form is data. Others, such as a private key, are handles that never change.
-_DATA_METHODS = ("__iter__", "__aiter__", "__len__", "copy")
+_DATA_METHODS = ("__iter__", "__aiter__", "__len__", "copy", "feed")
 _REDUCERS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 #: The most objects that are searched for the lock or the socket of a context manager.
 _MAX_SEARCHED = 1000
@@ -125,6 +125,12 @@ def kind_of(kind: type, packages: frozenset[str]) -> Kind:
     if _has_any(kind, _RESOURCE_METHODS):
         return Kind.RESOURCE
     return Kind.MANAGER if _has_any(kind, ("__enter__",)) else Kind.LIBRARY
+
+
+@_cached
+def _hides_position(kind: type) -> bool:
+    """Whether a resource is an iterator whose progress cannot be seen. A file shows it, and a cursor starts anew."""
+    return _has_any(kind, ("__next__",)) and not issubclass(kind, io.IOBase) and not _has_any(kind, ("execute",))
 
 
 @_cached
@@ -307,7 +313,10 @@ class Forms:
             with contextlib.suppress(Exception):
                 return [codec.encode(value)]
         if kind is Kind.RESOURCE:
-            raise _HasResource
+            if type(value).__module__.startswith(objects.PACKAGE) or not _hides_position(type(value)):
+                raise _HasResource
+            self.formless.append(type(value))
+            return []
         try:
             return [] if self._is_singleton(value) else self._reduced(value)
         except Exception:
@@ -369,7 +378,15 @@ class Forms:
             return [reduced]
         parts: list[Any] = [*reduced, None, None, None]
         arguments, state, items, pairs = parts[1:5]
+        if type(state) is tuple and len(state) == 2 and type(state[1]) is dict and isinstance(state[0], dict | None):
+            # The attributes in `__dict__`, and those in slots.
+            state = (state[0] or {}) | state[1]
+        elif type(state) is tuple and type(own := getattr(value, "__dict__", None)) is dict:
+            # A native class appends its `__dict__` once that is not empty.
+            arguments, state = [*arguments, *(it for it in state if it is not own)], own
         if type(state) is dict and SCALARS.issuperset(map(type, state)):
+            # A library may create its private table when that is first read.
+            state = {name: None if type(it) is dict and not it and str(name)[:1] == "_" else it for name, it in state.items()}
             state = self._without_caches(value, objects.without_transient(value, state), is_library=True)
         if isinstance(value, email.message.Message):
             state = state | {"_headers": _without_boundary(value)}
@@ -379,8 +396,8 @@ class Forms:
         kind: type = type(value)
         if issubclass(kind, Sequence):
             return items_of(value)
-        is_closable = _has_any(kind, ("close",)) and not issubclass(kind, Generator) and not _has_any(kind, _CONTENT_METHODS)
-        if is_closable:
+        has_content = issubclass(kind, Generator) or _has_any(kind, (*_CONTENT_METHODS, "feed"))
+        if _has_any(kind, ("close",)) and not has_content:
             raise _HasResource
         if not _has_any(kind, _DATA_METHODS):
             contents = [it for it in gc.get_referents(value) if self.is_content(it)]
@@ -401,8 +418,11 @@ class Forms:
         # It may be closed, or belong to another thread.
         with contextlib.suppress(Exception):
             connection = resource.connection if _has_any(kind, ("fetchone",)) else resource
-            if _has_any(type(connection), ("total_changes",)) and connection.in_transaction:
+            if _has_any(type(connection), ("total_changes",)) and (connection.in_transaction or _is_in_memory(connection)):
                 state.append(connection.total_changes)
+        # A mapped file is a buffer with a position.
+        with contextlib.suppress(Exception), memoryview(resource) as content:
+            state += [None if content.readonly else zlib.crc32(content), resource.tell()]
         return state + _file_states(resource)
 
     def _queued_data(self, queue: Any) -> Any:
@@ -447,6 +467,13 @@ def _without_boundary(message: email.message.Message) -> list[Any]:
     """The headers of a mail. Sending it adds a random boundary, which changes nothing for a reader."""
     headers: list[Any] = [(name, str(it)) for name, it in message.raw_items() if name.lower() != "content-type"]
     return headers + [it for it in message.get_params() or () if it[0].lower() != "boundary"]
+
+
+def _is_in_memory(connection: Any) -> bool:
+    """Whether an SQLite database has no file, so that even its committed rows end with the process."""
+    with contextlib.closing(connection.cursor()) as cursor:
+        cursor.row_factory = None
+        return not cursor.execute("pragma database_list").fetchone()[2]
 
 
 def _file_states(resource: Any) -> list[Any]:

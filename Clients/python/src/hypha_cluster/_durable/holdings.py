@@ -6,7 +6,6 @@ are exempt, and so is an object that only the step receives.
 
 from __future__ import annotations
 
-import gc
 import inspect
 import itertools
 import sys
@@ -187,7 +186,7 @@ class Holdings:
             return list(objects.attributes_of(value).values())
         # The view of an array hides its base from the garbage collector.
         base = [getattr(value, "base", None)] if hasattr(type(value), "__array_interface__") else []
-        return gc.get_referents(value)[:_MAX_ITEMS] + base
+        return objects.referents(value, _MAX_ITEMS) + base
 
 
 class _Reach:

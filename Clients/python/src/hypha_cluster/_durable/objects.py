@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import enum
 import functools
+import gc
 import inspect
 import itertools
 import re
@@ -208,3 +209,12 @@ def sketch(value: Any, skips: Callable[[Any], bool] | None = None) -> list[Any]:
         elif isinstance(it, bytes | bytearray):
             forms.append(zlib.crc32(it))
     return forms
+
+
+def referents(value: Any, limit: int | None = None) -> list[Any]:
+    """The objects that a native one refers to. Its lists may have unset items, and reading one of those crashes Python."""
+    parts = gc.get_referents(value)[:limit]
+    for place, part in enumerate(parts):
+        if type(part) in (list, tuple) and len(items := gc.get_referents(part)) < len(part):
+            parts[place] = items
+    return parts
