@@ -113,6 +113,16 @@ def test_a_cancelled_receive_and_a_cancelled_task_lose_nothing(bob):
     assert bob.counts() == (0, 0)
 
 
+def test_a_result_of_receive_that_nobody_has_read_comes_again(bob):
+    async def main():
+        async with bob.client(AsyncClient) as me:
+            assert (await asyncio.wait_for(me.receive(limit=1), 30))[0].content == 0
+            await asyncio.wait([asyncio.create_task(me.receive())])
+
+    asyncio.run(main())
+    assert contents(bob.observer.receive()) == [1, 2]
+
+
 def test_the_messages_that_a_loop_has_not_reached_come_again(bob):
     with bob.client() as me:
         for _ in me.receive():

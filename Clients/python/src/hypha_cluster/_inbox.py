@@ -35,8 +35,19 @@ class Messages(list[Message]):
     #: The identities of the messages that no loop has finished; None until the first loop.
     unfinished: set[int] | None = None
     running_loops = 0
+    #: True for the result of an asyncio task that only receives, until the application looks at it.
+    is_unread = False
+
+    def __len__(self) -> int:
+        self.is_unread = False
+        return super().__len__()
+
+    def __getitem__(self, index: Any) -> Any:
+        self.is_unread = False
+        return super().__getitem__(index)
 
     def __iter__(self) -> Iterator[Message]:
+        self.is_unread = False
         if self.unfinished is None:
             self.unfinished = {id(message) for message in super().__iter__()}
         self.running_loops += 1
@@ -73,7 +84,7 @@ class Batch:
         """Marks it as done, except for the messages that a loop has not finished."""
         for identity in list(self.messages.unfinished or ()):
             self.stamps.pop(identity, None)
-        self.state = "done"
+        self.state = "returned" if self.messages.is_unread else "done"
 
 
 class Inbox:
@@ -113,13 +124,14 @@ class Inbox:
         """The batches of a caller, and those of callers that have ended well."""
         return [it for it in list(self._batches) if it.state == "held" and (it.caller is caller or _has_returned(it.caller))]
 
-    def hand_over(self, batch: Batch) -> list[Message]:
+    def hand_over(self, batch: Batch, *, is_result_of_task: bool = False) -> list[Message]:
         if not batch.messages:
             with contextlib.suppress(ValueError):
                 self._batches.remove(batch)
         elif batch.state == "coming":
             batch.state = "held"
             self._watch(batch.caller)
+            batch.messages.is_unread = is_result_of_task
         return batch.messages
 
     def abandon(self, batch: Batch) -> None:

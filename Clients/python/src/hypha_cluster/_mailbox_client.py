@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import inspect
 from collections.abc import Coroutine
 from typing import Any, cast
 
@@ -44,7 +46,9 @@ class MailboxClient(BaseClient):
         except BaseException:
             self._inbox.abandon(batch)
             raise
-        return self._inbox.hand_over(batch)
+        coroutine = batch.caller.get_coro() if isinstance(batch.caller, asyncio.Task) else None
+        is_whole_task = getattr(coroutine, "cr_frame", None) is inspect.currentframe()
+        return self._inbox.hand_over(batch, is_result_of_task=is_whole_task)
 
     async def acknowledge(self) -> None:
         """Marks the messages that the caller has received as done, without receiving more."""
