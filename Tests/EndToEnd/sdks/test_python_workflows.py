@@ -35,6 +35,18 @@ def failure(cluster, target, input=None) -> str:
     return failed.value.execution.error
 
 
+def test_the_worker_of_a_workflow_takes_no_task_that_is_open_to_any_agent(hypha_node):
+    @workflow
+    def refund(amount: int) -> str:
+        return "refunded"
+
+    hypha_node.serve(refund)
+    task = hypha_node.client.request("POST", "/api/tasks", {"description": "double it", "input": 4, "created_by": "lee"})["id"]
+    assert hypha_node.client.execute(refund, 1) == "refunded"
+    hypha_node.serve(double)
+    assert eventually(lambda: hypha_node.client.task(task).result, "it is done") == 8
+
+
 def test_loops_conditions_and_nested_workflows(hypha_node):
     @workflow
     async def grow(number: int) -> int:

@@ -28,7 +28,10 @@ class Workflow(Definition[In, Out]):
         # An exception of the function fails or pauses it, so further attempts follow only from failures of the cluster.
         retry = {"attempts": 20, "first_ms": 1_000, "most_ms": 60_000}
         step = {"id": "run", "agent_id": self.name, "input": "{{input}}", "retry": retry}
-        return {"steps": [step | (self._task_defaults() or {})]}
+        return {"steps": [step | (super()._task_defaults() or {})]}
+
+    def _task_defaults(self) -> dict[str, Any] | None:
+        return (super()._task_defaults() or {}) | {"open_tasks": False}
 
     def _input(self, value: Any) -> In:
         try:

@@ -7,12 +7,16 @@ package struct TaskDefaults: Equatable, JSONRecord {
 
     package var timeoutMs: UInt64?, leaseMs: UInt64?
     package var isStrict = false
+    package var takesOpenTasks = true
 
     package static let schemaName: String? = "TaskDefaults"
     package static let fields: [JSONField<Self>] = [
         .ifSet("timeout_ms", \.timeoutMs, .integer(1...longestTimeoutMs), "The time limit of one attempt."),
         .ifSet("lease_ms", \.leaseMs, .integer(leases), "How long a claim lasts unless it is renewed."),
         .field("strict", \.isStrict, .bool, "Makes each task strict from the agent's claim on."),
+        .field(
+            "open_tasks", \.takesOpenTasks, .bool, "Whether it is given tasks that name neither an agent nor a skill."
+        ).omitting(json: "true"),
     ]
 
     package init() {}

@@ -49,8 +49,12 @@ package struct Workers: Sendable {
             guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
                 maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
             else { return false }
-            // A gateway can only run prompts, so it would fail a task that is open to any agent.
-            if agents.isEmpty, skills.isEmpty, tx.agents.isGateway(agent) { return false }
+            if agents.isEmpty, skills.isEmpty {
+                // A gateway can only run prompts, so it would fail a task that is open to any agent.
+                guard !tx.agents.isGateway(agent), tx.agents.taskDefaults(of: agent).takesOpenTasks else {
+                    return false
+                }
+            }
             for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
             return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
         }
