@@ -5,6 +5,7 @@ No test waits for silence. Each publishes a new event afterwards, which must be 
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -55,6 +56,18 @@ def awaited(node, id: str) -> str:
     """The execution as text, which includes the event that has ended its wait."""
     assert outcome(node, id) == "completed"
     return respond(node, "GET", f"/api/executions/{id}").text
+
+
+def test_a_signal_that_two_nodes_import_at_the_same_time_counts_once(world):
+    left, right = nodes = world.launch("left right")
+    signal = {"scope": "new", "pattern": "north", "strength": 0.1, "read_at": datetime.now(UTC).isoformat()}
+    world.cut([left], [right])
+    for node in nodes:
+        assert "imported" in str(call(node, "POST", "/api/imports", {"format": 1, "kind": "signal", "lines": [signal]}))
+    world.heal()
+    settle(nodes)
+    for node in nodes:
+        assert 0.09 < call(node, "GET", "/api/signals/new/north")["strength"] < 0.11
 
 
 def test_an_approval_from_a_backup_does_not_release_a_later_deployment(secured, tmp_path):

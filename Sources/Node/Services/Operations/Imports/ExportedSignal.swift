@@ -49,10 +49,17 @@ struct ExportedSignal: JSONRecord {
         return .imported
     }
 
+    /// Two imports at the same time choose the same id, so that only one counts. A later one needs an unused id.
+    private func id(of type: String, _ tx: borrowing Transaction) -> UUID {
+        var id = UUID(digestOf: [scope.text, pattern.text, type, "\(atMs)"])
+        while !tx.events.index.positions(withID: id).isEmpty { id = UUID(digestOf: [id.text]) }
+        return id
+    }
+
     /// Only events change signals. This one is imported too, so that it reaches no subscriber of the scope.
     private func post(_ type: String, _ payload: JSONValue, _ tx: inout Transaction) throws(NodeError) {
         let content: JSONValue = [
-            "id": .string(tx.newID().text), "type": .string(type), "scope": .name(scope), "trace_id": "import",
+            "id": .string(id(of: type, tx).text), "type": .string(type), "scope": .name(scope), "trace_id": "import",
             "agent_id": .string(tx.settings.name), "parent_ids": .array([]), "payload": payload,
         ]
         var event = Array(content.encoded().dropLast())
