@@ -88,7 +88,8 @@ def memory_documents(t):
         assert len(t.get(f"{path}?limit=1000")) == 1_000
         assert t.get(f"{path}?user_id=nobody") == []
     assert t.get("/v1/memory/plans?status=running") == []
-    t.read("/v1/tracker/sessions/s/plans", f"/v1/tracker/plans/{name(0)}/sub-plans")
+    for path in ("/v1/tracker/sessions/s/plans", f"/v1/tracker/plans/{name(0)}/sub-plans"):
+        t.send(GET(path), 422)
 
 
 @probe("plans or sessions in one list")
@@ -116,7 +117,7 @@ def sub_tasks(t):
 @probe("correlation ids of a plan")
 def correlation_ids(t):
     t.boundary(1_000, lambda count: plan_context(correlationIds=names(count, 500)), 422)
-    t.read(f"/v1/memory/plan-context/by-correlation/{name(999, 500)}", "/v1/tracker/plans/p")
+    t.read(f"/v1/memory/plan-context/by-correlation/{name(999, 500)}")
 
 
 @probe("keys of a plan's working memory", slow=True)
@@ -286,8 +287,10 @@ def schema(schema_name: str = "s", version: str = "1.0.0") -> bytes:
 
 @probe("agents in one response", slow=True)
 def registry_list(t):
-    t.fill(10_001, lambda number: register(name(number), consumedEvents=["e"]))
+    t.fill(10_000, lambda number: register(name(number), consumedEvents=["e"]))
     assert t.get("/v1/agents")["count"] == t.get("/v1/agents/discover?consumed_event=e")["count"] == 10_000
+    t.send(register("more"))
+    t.send(GET("/v1/agents"), 422)
 
 
 @probe("capabilities; events of one list", "an agent's registration")
@@ -337,19 +340,24 @@ def timeline(t) -> list:
 @probe("events of a plan")
 def plan_events(t):
     t.send(plan())
-    t.publish_all(2_001, lambda _: event(correlation_id="p", data={"x": numbers(100)}))
+    t.publish_all(2_000, lambda _: event(correlation_id="p", data={"x": numbers(100)}))
     assert len(timeline(t)) == 2_000
     t.read(*PLAN_VIEWS)
+    t.send(publish(event(correlation_id="p")))
+    t.send(GET("/v1/tracker/plans/p"), 422)
 
 
 @probe("correlation ids of a plan; its delegated tasks")
 def plan_correlations(t):
-    t.send(plan_context(correlationIds=names(300)))
-    t.publish_all(300, lambda number: event(correlation_id=name(number)))
     # The id of the plan is one of its correlation ids.
-    assert len(timeline(t)) in (255, 256)
-    t.fill(257, lambda number: task_context(f"t{number}", planId="p", subTasks=[f"{number}.{n}" for n in range(100)]))
+    t.send(plan_context(correlationIds=names(255)))
+    t.publish_all(255, lambda number: event(correlation_id=name(number)))
+    assert len(timeline(t)) == 255
     t.read(*PLAN_VIEWS)
+    t.send(task_context("t", planId="p"))
+    t.send(GET("/v1/tracker/plans/p"), 422)
+    t.fill(257, lambda number: task_context(f"t{number}", planId="q", subTasks=[f"{number}.{n}" for n in range(100)]))
+    t.send(GET("/v1/tracker/plans/q"), 422)
 
 
 @probe("events found by their `plan_id` alone", "events used for an agent's metrics", slow=True)
@@ -386,6 +394,8 @@ def plan_bytes(t):
 
 @probe("plans in one response")
 def tracked_plans(t):
-    t.fill(1_001, lambda number: plan(name(number), sessionId="s"))
+    t.fill(1_000, lambda number: plan(name(number), sessionId="s"))
     t.publish_all(8_000, lambda number: event(plan_id=name(number % 1_000), correlation_id=f"c{number}"))
     assert len(t.get("/v1/tracker/sessions/s/plans")) == 1_000
+    t.send(plan("more", sessionId="s"))
+    t.send(GET("/v1/tracker/sessions/s/plans"), 422)

@@ -113,12 +113,18 @@ package struct SoormaRegistry: Service, ~Copyable {
                 if let view, query.includesExpired || tx.agents.isPresent(view.id) { add(view.id) }
                 return listing
             }
+            var fits = true
             agents.find(
                 name: query.name, consumed: query.discovery.consumed, produced: query.produced,
                 includingOffline: query.includesExpired, tx
             ) { id in
                 add(id)
-                return listing.count < maximumAgents && !listing.isFull && !tx.meter.isExhausted
+                fits = listing.count <= maximumAgents && !listing.isFull && !tx.meter.isExhausted
+                return fits
+            }
+            guard fits else {
+                throw NodeError.invalid(
+                    "these agents do not fit into one response; filter by name or event, or page with GET /api/agents")
             }
             return listing
         }

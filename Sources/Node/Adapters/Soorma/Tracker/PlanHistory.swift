@@ -22,7 +22,7 @@ struct PlanHistory: JSONView {
     /// Collects the events that have one of the plan's correlation ids and recent events that name the plan, then
     /// follows their requests to the responses. Returns nil if the plan is unknown.
     ///
-    /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
+    /// - Throws: 422 if the plan's own events and tasks exceed a limit, or take more work than one request may use.
     init?(_ plan: Name, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
         let meter = tx.meter
         let record = try PlanRecord(Tenancy.key(tenancy.tenant, plan), tx.documents, meter)
@@ -30,7 +30,7 @@ struct PlanHistory: JSONView {
         var events: [TrackedEvent] = []
         var seen: Set<Int> = []
         func add(_ position: Int, where isWanted: (TrackedEvent) -> Bool) {
-            guard events.count < Self.maximumEvents, !meter.isExhausted, !seen.contains(position),
+            guard events.count <= Self.maximumEvents, !meter.isExhausted, !seen.contains(position),
                 let event = TrackedEvent(at: position, tx), event.isShown(to: tenancy), isWanted(event)
             else { return }
             seen.insert(position)
@@ -47,26 +47,28 @@ struct PlanHistory: JSONView {
         }
         var known: Set<Name> = []
         var next = 0
-        while next < ids.count, known.count < Self.maximumCorrelations {
+        while next < ids.count {
             let id = ids[next]
             next += 1
             guard known.insert(id).inserted else { continue }
+            guard known.count <= Self.maximumCorrelations else { throw .beyondTracker("requests") }
             let text = id.canonical
-            for position in tx.events.index.candidates(trace: text.span.bytes, most: Self.maximumEvents) {
+            for position in tx.events.index.candidates(trace: text.span.bytes, most: Self.maximumEvents + 1) {
                 add(position) { $0.correlation == id }
             }
         }
-        if events.count < Self.maximumEvents, tx.mayHaveArchived(from: 0) {
+        if events.count <= Self.maximumEvents, tx.mayHaveArchived(from: 0) {
             let key = SearchKey.any(known.sorted().map { .correlation($0.canonical) })
             var held = Set(events.map { [$0.id, $0.source] })
-            for archived in try tx.archived(ArchiveQuery(key, before: nil, most: Self.maximumEvents)).events
-            where archived.view.kind == .bus && events.count < Self.maximumEvents && !meter.isExhausted {
+            for archived in try tx.archived(ArchiveQuery(key, before: nil, most: Self.maximumEvents + 1)).events
+            where archived.view.kind == .bus && events.count <= Self.maximumEvents && !meter.isExhausted {
                 guard let event = TrackedEvent(FoundEvent(archived), tx),
                     event.isShown(to: tenancy), held.insert([event.id, event.source]).inserted
                 else { continue }
                 events.append(event)
             }
         }
+        guard events.count <= Self.maximumEvents else { throw .beyondTracker("events") }
         // Actions are matched by comparing the ids of every two events.
         let longIDBytes = events.reduce(0) { $0 + $1.longIDBytes }
         try meter.require(bytes: events.count * longIDBytes, for: "following plan \(plan.shown)")

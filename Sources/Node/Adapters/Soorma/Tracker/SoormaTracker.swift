@@ -63,9 +63,10 @@ package struct SoormaTracker: Service, ~Copyable {
 
     func history(of path: PlanPath, _ tx: borrowing Transaction) throws(NodeError) -> PlanHistory {
         let (plan, tenancy) = (path.plan, path.tenancy)
-        let keys = tasks.keys("plan/\(Tenancy.key(tenancy.tenant, plan))").prefix(Self.maximumTasks)
+        let keys = tasks.keys("plan/\(Tenancy.key(tenancy.tenant, plan))")
         var delegated: [TaskRecord] = []
-        for key in keys where !tx.meter.isExhausted {
+        for key in keys {
+            guard delegated.count < Self.maximumTasks, !tx.meter.isExhausted else { throw .beyondTracker("tasks") }
             if let task = try TaskRecord(key, tx.documents, tx.meter) { delegated.append(task) }
         }
         guard let history = try PlanHistory(plan, tenancy, tasks: delegated.reversed(), tx) else {
@@ -90,7 +91,8 @@ package struct SoormaTracker: Service, ~Copyable {
     private static func list(_ keys: some Sequence<Name>, _ tx: borrowing Transaction) throws(NodeError) -> [PlanRecord]
     {
         var records: [PlanRecord] = []
-        for key in keys.prefix(maximumPlans) where !tx.meter.isExhausted {
+        for key in keys {
+            guard records.count < maximumPlans, !tx.meter.isExhausted else { throw .beyondTracker("plans") }
             if let record = try PlanRecord(key, tx.documents, tx.meter) { records.append(record) }
         }
         return records.sorted { ($0.createdMs, $0.planID) < ($1.createdMs, $1.planID) }
@@ -104,5 +106,12 @@ package struct SoormaTracker: Service, ~Copyable {
             throw .notFound("no task of this tenant has the delegation group \(path.group.shown); it may have ended")
         }
         return DelegationGroup(id: path.group, task: task)
+    }
+}
+
+extension NodeError {
+    /// The tracker's responses have no pages, and a part of the items would give wrong counts.
+    static func beyondTracker(_ items: String) -> NodeError {
+        .invalid("the tracker cannot read this many \(items) at once; use smaller plans, or page with GET /api/events")
     }
 }
