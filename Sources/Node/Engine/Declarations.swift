@@ -8,9 +8,9 @@ package struct Declarations: Sendable {
     package var reportedFields: [DocumentKind: FieldRule] = [:]
     /// The kinds whose documents exist exactly while they have a field, and so end with their last item.
     package var containerKinds: [DocumentKind] = []
-    /// The kinds whose deleted and replaced values are left out of backups (`Redaction`). A node that catches up from
+    /// The fields whose deleted and replaced values are left out of backups (`Redaction`). A node that catches up from
     /// a restored one never sees those values, so no decision of a service may depend on them.
-    package var erasableKinds: [DocumentKind] = []
+    package var erasableFields: [DocumentKind: FieldRule] = [:]
     /// The bus topics on which nodes publish their own reports.
     package private(set) var reports: [Report] = []
     /// A bit for the first byte of each report's topics, modulo 64. It rules out most ordinary topics at once.
@@ -20,6 +20,8 @@ package struct Declarations: Sendable {
     /// Returns the callers whose access was revoked, each with the time of revocation. When a partition heals, writes
     /// that they made after that time are reported as conflicts.
     package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
+    /// Whether an agent is a member of the chat with a key (`EventReaders.chat`).
+    package var isChatMember: (@Sendable (_ agent: Name, _ chat: Name, DocumentMap) -> Bool)?
     /// The limits on numbers of items.
     package var limits: [CountLimit] = []
     /// Document kinds that record running work. All their fields are charged to the owner of the work, whoever writes
@@ -35,10 +37,11 @@ package struct Declarations: Sendable {
     package var evictsBlocks = false
 
     package init(
-        containerKinds: [DocumentKind] = [], erasableKinds: [DocumentKind] = [],
+        containerKinds: [DocumentKind] = [], erasableFields: [DocumentKind: FieldRule] = [:],
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
+        isChatMember: (@Sendable (Name, Name, DocumentMap) -> Bool)? = nil,
         limits: [CountLimit] = [], workKinds: [DocumentKind] = [], movingKinds: [DocumentKind] = [],
         managementKinds: [DocumentKind] = [],
         lifetimes: [DocumentKind: String] = [:], evictsBlocks: Bool = false
@@ -49,8 +52,8 @@ package struct Declarations: Sendable {
         self.reportedFields = reportedFields
         self.movingKinds = movingKinds
         self.interpretations = interpretations
-        self.revocations = revocations
-        (self.containerKinds, self.erasableKinds) = (containerKinds, erasableKinds)
+        (self.revocations, self.isChatMember) = (revocations, isChatMember)
+        (self.containerKinds, self.erasableFields) = (containerKinds, erasableFields)
         add(Report(SystemTopic.cluster, on: .cluster, .fixed("heals")))
         add(Report(SystemTopic.audit, on: .cluster, .fixed("audit")))
         for report in reports { add(report) }
@@ -65,12 +68,13 @@ package struct Declarations: Sendable {
     /// Merges the declarations of another service.
     package mutating func add(_ other: Declarations) {
         containerKinds += other.containerKinds
-        erasableKinds += other.erasableKinds
+        erasableFields.merge(other.erasableFields) { $1 }
         reportedFields.merge(other.reportedFields) { $1 }
         movingKinds += other.movingKinds
         for report in other.reports { add(report) }
         interpretations.merge(other.interpretations) { $1 }
         revocations = other.revocations ?? revocations
+        isChatMember = other.isChatMember ?? isChatMember
         limits += other.limits
         workKinds += other.workKinds
         lifetimes.merge(other.lifetimes) { $1 }

@@ -109,6 +109,22 @@ def test_a_deleted_chat_leaves_no_message_review_or_topic_and_can_be_imported(se
     assert [message["content"] for message in call(node, "GET", "/api/chats/desk/messages", agent="ada")] == [redacted]
 
 
+def test_the_report_of_a_heal_loses_the_values_of_a_key_that_is_deleted_later(world):
+    left, right = nodes = world.launch("left right")
+    words = {(node, key): secret() for node in nodes for key in ("gone", "kept")}
+    world.cut([left], [right])
+    for (node, key), word in words.items():
+        put(node, key, word)
+    world.heal()
+    settle(nodes)
+    poll(lambda: all(word in json.dumps(call(left, "GET", "/api/events/topic/hypha.cluster")) for word in words.values()), 30, "the report")
+    call(left, "DELETE", "/api/context/notes/gone")
+    await_erasure(nodes, words[left, "gone"], words[right, "gone"])
+    settle(nodes)
+    [report] = poll(lambda: [it for it in call(right, "GET", "/api/events/topic/hypha.cluster") if it["data"].get("conflicts")], 30, "its copy")
+    assert words[left, "kept"] in str(report) and [it["lost"] for it in report["data"]["conflicts"]].count("erased") == 1
+
+
 def test_values_from_the_other_side_of_a_partition_are_erased(world):
     left, right = nodes = world.launch("left right")
     before, during, old, message, late = (secret() for _ in range(5))

@@ -123,6 +123,26 @@ def test_those_who_may_claim_a_task_see_it_while_it_is_open(cluster, lee, eve):
     winner.ok("POST", f"/api/tasks/{id}/claim", {})
     assert loser.request("POST", f"/api/tasks/{id}/claim", {}).status_code == 409
     assert card not in seen_by(loser, paths) and all(card in winner.get(path).text for path in paths)
+    assert card not in seen_by(loser, LISTS) and card not in seen_by(worker(cluster, skill), LISTS)
+    assert card in seen_by(lee, ["/api/events/topic/hypha.tasks"])
+
+
+@pytest.mark.parametrize("terms", [{"chat_type": "private"}, {"join": "invite"}])
+def test_only_its_members_learn_who_is_in_a_closed_chat(cluster, lee, eve, terms):
+    friend, end = worker(cluster), secret()
+    watchers = [worker(cluster), eve, friend]
+    streams = [it.stream("/api/stream?topic=ChatEvents") for it in watchers]
+    nats = eve.nats()
+    nats.exchange("SUB ChatEvents 1\r\n")
+    chat = lee.ok("POST", "/api/chats", {"participants": [friend.name], **terms})["id"]
+    friend.ok("POST", f"/api/chats/{chat}/speaker/request", {})
+    lee.ok("POST", "/api/chats", {"id": end})
+    *outside, inside = (read_until(it, end) for it in streams)
+    assert "ChatCreated" in inside.partition(end)[0] and "speaker_granted" in inside
+    with nats.socket:
+        outside += [seen_by(eve, ["/api/events/topic/ChatEvents?limit=1000"]), str(nats.exchange(""))]
+    assert all(end in text and friend.name not in text for text in outside)
+    assert chat in seen_by(friend, ["/api/events/topic/ChatEvents?limit=1000"])
 
 
 def test_workers_and_approvers_see_only_their_steps_of_an_execution(cluster, lee, eve):

@@ -45,6 +45,22 @@ def test_a_task_is_published_with_the_grants_of_its_worker(shared):
     assert request["source"] == request["data"]["assigned_to"] == allowed.name
 
 
+def test_others_read_neither_the_input_nor_the_result_of_a_task(shared):
+    poster, eve, clerk, colleague = shared.agent(secret()), shared.agent(secret()), worker(shared), worker(shared)
+    card, result, end = secret(), secret(), secret()
+    with working(clerk) as own, working(colleague) as other, eve.stream("/api/stream?topic=%3E") as stream:
+        task = post(poster, clerk.name, card)
+        assert card in read_until(own, card)
+        [request] = requests_with(shared, card)
+        response = event("action-results", {"result": result}, clerk.name, type="pay.done", correlation_id=request["correlation_id"])
+        clerk.ok("POST", "/v1/events/publish", {"event": response})
+        assert result in json.dumps(poster.ok("GET", f"/api/tasks/{task}?wait_ms=9000")["result"])
+        eve.ok("POST", "/api/events", event("action-requests", {"mark": end}, eve.name))
+        seen = read_until(other, end) + read_until(stream, end) + str(eve.events("action-requests") + eve.events("action-results"))
+    assert card not in seen and result not in seen
+    poll(lambda: shared.operator.ok("GET", f"/api/groups/soorma%2F{colleague.name}%2Faction-requests")["open"] <= 1, 10, "it is skipped")
+
+
 def test_the_task_of_a_revoked_poster_goes_only_to_a_worker_that_it_could_write_to(shared):
     payer, mark, control = worker(shared), secret(), secret()
     eve, ann = shared.agent(secret(), f"not write agent {payer.name}", role="agent"), shared.agent(secret())

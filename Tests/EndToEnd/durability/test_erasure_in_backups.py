@@ -125,8 +125,10 @@ def test_leaving_out_erased_events_does_not_hide_damage(make_cluster, tmp_path):
 
 
 def remember(node, user: str, text: str):
-    """Stores a text in a context key, and in every kind of Soorma's memory."""
+    """Stores a text in a context key, as the topic of a chat, and in every kind of Soorma's memory."""
     call(node, "PUT", f"/api/context/people/{user}", {"value": text})
+    call(node, "PUT", f"/api/agents/{user}", {})
+    call(node, "POST", "/api/chats", {"id": user, "created_by": user, "topic": text})
     plan = {"planId": user, "goalEvent": "goal", "goalData": {"a": text}}
     for path, body in {
         "semantic": {"content": text}, "episodic": {"agentId": "a", "role": "user", "content": text},
@@ -140,12 +142,16 @@ def remember(node, user: str, text: str):
 
 def forget(node, user: str):
     call(node, "DELETE", f"/v1/memory/admin/user/t/t/{user}")
+    call(node, "DELETE", f"/api/chats/{user}")
+    poll(lambda: not any(it["data"]["chat_id"] == user and it["data"].get("topic") for it in call(node, "GET", "/api/events/topic/ChatEvents")),
+         20, "the topic is erased")
     call(node, "DELETE", f"/api/context/people/{user}")
     poll(lambda: not any(change["new_value"] for change in call(node, "GET", f"/api/context/people/history?key={user}")), 20, "the values are erased")
 
 
 def assert_remembers(node, user: str, text: str):
-    for path in f"/api/context/people/{user}", f"/v1/memory/working/{user}/key", "/v1/memory/episodic/recent?agent_id=a", "/v1/memory/plans":
+    for path in (f"/api/context/people/{user}", f"/api/chats/{user}", f"/v1/memory/working/{user}/key",
+                 "/v1/memory/episodic/recent?agent_id=a", "/v1/memory/plans"):
         assert text in node.get(path, headers={"X-Tenant-ID": "t", "X-User-ID": user}).text, path
 
 

@@ -249,7 +249,7 @@ package struct Grants: Sendable {
     var withoutOwnWork: Grants { Grants(all.filter { !$0.concernsOwnWork }) }
 
     /// The grants that have the same effect at a node that knows no owners of work (`ClusterFeature.ownedWork`). It reads
-    /// them in forwarded requests, its events name no `WorkReaders`, and its clients keep conversations as plain context.
+    /// them in forwarded requests, its events name no `EventReaders`, and its clients keep conversations as plain context.
     package var beforeOwnedWork: Grants {
         let added = all.filter { !$0.isDenial }.compactMap { grant -> Grant? in
             if grant.verb == .use, grant.kind == .task { return Grant(.read, .task, grant.pattern) }
@@ -312,7 +312,7 @@ extension Grant.Kind {
 }
 
 extension Grant {
-    /// Whether it helps to decide if a caller is among the `WorkReaders` of an event.
+    /// Whether it helps to decide if a caller is among the `EventReaders` of an event.
     fileprivate var concernsOwnWork: Bool { verb == .act || kind == .task && verb != .read }
 
     /// Appends the grant in binary form. Text would be ambiguous: a name substituted for `{me}` may look like a

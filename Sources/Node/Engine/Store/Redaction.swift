@@ -10,7 +10,7 @@ package struct Redaction {
     private let rules: RetentionRules
     /// The events that were deleted one by one, such as those of deleted keys, chats and work.
     private let dropped: EntrySet
-    private let erasableKinds: [DocumentKind]
+    private let erasableFields: [DocumentKind: FieldRule]
     /// The directory's final state, and the writes that it includes.
     private let documents: DocumentMap, applied: CausalContext
     private let secrets: Cluster.Secrets?
@@ -24,7 +24,7 @@ package struct Redaction {
         guard !recovery.lacksKey else { throw .missingKey }
         var rules = RetentionRules()
         rules.read(recovery.engine.documents)
-        erasableKinds = declarations.erasableKinds
+        erasableFields = declarations.erasableFields
         dropped = recovery.engine.droppedEntries
         documents = recovery.engine.documents
         applied = recovery.engine.cluster.log.heads.context
@@ -86,7 +86,7 @@ package struct Redaction {
     /// Whether a value was deleted or replaced: the state includes its write, and no longer stores it. This needs no
     /// tombstone, and keeps the writes that a running node has added since the recovery.
     private func isDeleted(_ document: String, _ field: String, _ stamp: HybridTimestamp) -> Bool {
-        erasableKinds.contains(DocumentKind(of: document)) && applied.covers(stamp)
+        erasableFields[DocumentKind(of: document)]?.includes(field) == true && applied.covers(stamp)
             && documents.write(to: field, of: document)?.stamp != stamp
     }
 

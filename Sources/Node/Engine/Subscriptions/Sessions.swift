@@ -304,7 +304,7 @@ package struct Sessions: Sendable {
         }
         // The same holds for the grants that select the events of the agent's own work.
         let wantsWork = filters.contains {
-            $0.kind == .bus && WorkReaders.topics.contains(where: ($0.address ?? .everything).overlaps)
+            $0.kind == .bus && EventReaders.topics.contains(where: ($0.address ?? .everything).overlaps)
         }
         let reading = wantsWork ? session.caller.rights.reading : session.caller.rights.reading?.withoutOwnWork
         let subscription = Subscription(

@@ -171,7 +171,7 @@ package struct Transaction: ~Copyable {
     /// - Returns: The event's entry; nil while writes are staged.
     @discardableResult package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: Name? = nil, readers: WorkReaders? = nil,
+        id: UUID? = nil, subject: Name? = nil, readers: EventReaders? = nil,
         as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
     ) throws(NodeError) -> EntryName? {
         var json: [UInt8] = []

@@ -65,6 +65,7 @@ struct EventMessage {
         if !appendOriginalHeaders(of: view, fields, json) { appendHeaders(describing: view, fields, json) }
         finish(subject) { EventPayload.restore(fields.payload, json, into: &$0) }
         parts.restriction = view.isChatReview(json) ? .chatReview : view.isDeadLetter(json) ? .deadLetter : nil
+        if view.readersOnMixedTopic(json) != nil { parts.restriction = .namedReaders }
         return true
     }
 

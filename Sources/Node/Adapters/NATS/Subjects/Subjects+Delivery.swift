@@ -15,7 +15,7 @@ struct SubjectMessage {
 
     /// The payload is the `data` of an event that not every subscriber may read. The values are flags of a forwarded message.
     enum Restriction: UInt8 {
-        case deadLetter = 4, chatReview = 8
+        case deadLetter = 4, chatReview = 8, namedReaders = 12
 
         static let mask: UInt8 = 12
     }
@@ -152,6 +152,9 @@ extension Subjects {
         case .chatReview:
             let reviewers = ChatReview.reviewers(in: data)
             removeClients(from: &route) { caller($0).grants?.allowsActing(asAnyOf: reviewers) == false }
+        case .namedReaders:
+            // The payload does not name them, so only a client that stands for every reader gets it.
+            removeClients(from: &route) { caller($0).grants?.allows(.act, .agent, all: .everything) == false }
         }
     }
 

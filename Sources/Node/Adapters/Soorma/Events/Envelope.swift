@@ -32,12 +32,14 @@ struct Envelope: JSONRecord {
     private static let snakeCase = Dictionary(
         uniqueKeysWithValues: (names + texts).map { (JSONValue.camelCase($0), $0) })
     /// Fields that only the service writes. `given_id` keeps a client's id if the stored one is derived from it.
-    private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
+    private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id", "readers"]
 
     /// Parses a `Body`. Returns the bus event and the client's id for it, if any.
-    static func read(_ bytes: RawSpan, _ scope: TenantScope, newID: () -> UUID) throws(NodeError) -> (
-        event: [UInt8], id: Name?
-    ) {
+    ///
+    /// - Parameter readers: Those of the request with a correlation id. Its response gets the same.
+    static func read(
+        _ bytes: RawSpan, _ scope: TenantScope, readers: (Name) -> EventReaders? = { _ in nil }, newID: () -> UUID
+    ) throws(NodeError) -> (event: [UInt8], id: Name?) {
         guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
         }
@@ -64,6 +66,11 @@ struct Envelope: JSONRecord {
             } else {
                 fields[at].value = data.overwritten(by: .members(["error": data["error"].map(SecretScrubber.clean)]))
             }
+        }
+        if case let event = JSONValue.object(fields), event["topic"]?.string == SoormaTopic.actionResults.rawValue,
+            let found = event["correlation_id"]?.string.flatMap({ readers(Name($0)) })
+        {
+            fields.append(("readers", found.json))
         }
         if let id, UUID(id.text) == nil || scope.tenant != nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
             // Derive the UUID, so that ids of any format are deduplicated. Tenants and users share the topics, so each

@@ -85,10 +85,26 @@ package struct SoormaEvents: Service, ~Copyable {
 
     mutating func publish(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Published {
         let scope = try TenantScope(tx)
-        let (event, given) = try Envelope.read(body, scope) { tx.newID() }
+        let newID = tx.newID()
+        let (event, given) = try Envelope.read(body, scope, readers: { Self.readers(ofRequest: $0, tx) }) { newID }
         let (status, stored) = try tx.posting.post(event.span.bytes)
         counters.published += 1
         return Published(id: given ?? Name(EventView(stored.span.bytes)?.id.text ?? ""), isNew: status == 201)
+    }
+
+    /// The oldest request decides, because any client can reuse a correlation id.
+    private static func readers(ofRequest correlation: Name, _ tx: borrowing Transaction) -> EventReaders? {
+        let id = correlation.canonical
+        for position in tx.events.index.candidates(trace: id.span.bytes, most: Attribution.maximumRelated).reversed() {
+            let request = tx.events.read(at: position, for: .node) { json -> EventReaders?? in
+                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: id),
+                    SoormaTopic(json.extracting(view.address)) == .actionRequests
+                else { return nil }
+                return .some(view.readersOnMixedTopic(json))
+            }
+            if let request { return request }
+        }
+        return nil
     }
 
     mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {

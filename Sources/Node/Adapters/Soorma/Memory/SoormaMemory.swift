@@ -30,7 +30,7 @@ package struct SoormaMemory: Service, ~Copyable {
 
     /// Task contexts are not reported, because concurrent writes to them are merged and are not conflicts.
     package static let declarations = Declarations(
-        containerKinds: [.working], erasableKinds: kinds,
+        containerKinds: [.working], erasableFields: Dictionary(uniqueKeysWithValues: kinds.map { ($0, .all) }),
         reportedFields: [
             .plan: .all, .session: .all, .working: .except(["user/"]), .knowledge: .all, .procedure: .all,
             // The status is a copy of a part of the state, whose conflicts are already reported.

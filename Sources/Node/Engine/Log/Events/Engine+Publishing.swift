@@ -19,7 +19,7 @@ extension Engine {
     /// is described at `Report.Subject.field`.
     @discardableResult mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
-        id: UUID? = nil, subject: String? = nil, readers: WorkReaders? = nil,
+        id: UUID? = nil, subject: String? = nil, readers: EventReaders? = nil,
         as purpose: EventPurpose = .notification, data: [UInt8], _ reaction: inout Reaction
     ) throws(NodeError) -> EntryName? {
         let id = id ?? newID()
@@ -44,7 +44,7 @@ extension Engine {
         add("response_topic", replies)
         add("subject", subject)
         if let readers, !readers.isEmpty {
-            event.append(key: WorkReaders.field)
+            event.append(key: EventReaders.field)
             readers.appendJSON(to: &event)
         }
         event.append(key: "data")

@@ -307,10 +307,18 @@ extension Queues {
                 continue
             }
             // Return the event if the consumer may not read it. Its grants were checked against the group's filter when
-            // it joined, but they may not cover a dead letter, a `ChatReview`, or a different filter that the group
-            // got when a partition healed.
+            // it joined, but they may not cover a dead letter, an event that names its readers, or a different filter
+            // that the group got when a partition healed.
             guard tx.events.isReadable(event, for: tx.clients.caller(of: delivery.session)) else {
-                update(name, &tx) { $0.returnUnreadable(key, into: &$1) }
+                // The group of an adapter belongs to one agent, so no other consumer waits for this event.
+                let isForOthers =
+                    groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter
+                    && tx.events.read(event, for: .node) { EventView($0)?.readersOnMixedTopic($0) } != nil
+                update(name, &tx) { consumers, effects in
+                    guard isForOthers else { return consumers.returnUnreadable(key, into: &effects) }
+                    consumers.sent(key, id, into: &effects)
+                    _ = consumers.ack(key, into: &effects)
+                }
                 continue
             }
             guard groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {

@@ -13,7 +13,7 @@ package struct Contexts: Service, ~Copyable {
 
     package static let reconcilers = [Reconciler<Self>(queue: { $1(&$0.expiries) }, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
-        containerKinds: [.context, .contextExpiry], erasableKinds: [.context],
+        containerKinds: [.context, .contextExpiry], erasableFields: [.context: .all],
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
         interpretations: [.context: { $0.withoutDeletedValue }],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])

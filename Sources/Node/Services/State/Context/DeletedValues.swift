@@ -30,6 +30,7 @@ package struct DeletedValues: ErasedValues {
     }
 
     package static let name = "keys"
+    private static let clusterTopic = Array(SystemTopic.cluster.utf8), healed = "cluster.healed"
 
     package private(set) var lookups: [SearchKey] = []
     /// By the key's name and the namespace's topic, both as canonical text.
@@ -39,6 +40,8 @@ package struct DeletedValues: ErasedValues {
     private var topics: Set<[UInt8]> = []
     /// The erased changes whose writes have survived the deletion.
     private var survivors: [(key: Contexts.Key, written: HybridTimestamp, event: UUID)] = []
+    /// The erased reports of heals, without the deleted values.
+    private var reports: [(event: UUID, source: Name, data: JSONValue)] = []
 
     /// Has the values of keys erased. Call it between their deletion and its events.
     static func erase(_ keys: [Name], in namespace: Name, _ tx: inout Transaction) throws(NodeError) {
@@ -48,6 +51,8 @@ package struct DeletedValues: ErasedValues {
     }
 
     package init(_ deletions: [(record: Record, stamp: HybridTimestamp)]) {
+        lookups.append(.address(.bus, Self.clusterTopic))
+        topics.insert(Self.clusterTopic)
         for (record, stamp) in deletions {
             let topic = JSONText.canonical(Contexts.topic(of: record.namespace))
             topics.insert(topic)
@@ -75,6 +80,7 @@ package struct DeletedValues: ErasedValues {
         _ event: EventView, _ json: RawSpan, at stamp: HybridTimestamp, _ tx: borrowing Transaction
     ) -> Bool {
         let (name, topic) = (json.extracting(event.correlation).array, json.extracting(event.address).array)
+        if topic == Self.clusterTopic { return selects(report: event, json, at: stamp, tx) }
         guard event.kind == .bus, let target = targets[name]?[topic], let data = tx.meter.parse(json)?["data"] else {
             return false
         }
@@ -93,16 +99,46 @@ package struct DeletedValues: ErasedValues {
         return true
     }
 
-    /// Publishes the surviving writes again without their old values, so that a key's last change shows its value.
+    /// Selects the report of a heal from before a deletion, if one of its conflicts shows values of that key.
+    private mutating func selects(
+        report event: EventView, _ json: RawSpan, at stamp: HybridTimestamp, _ tx: borrowing Transaction
+    ) -> Bool {
+        guard json.extracting(event.typeText).isEqual(to: Array(Self.healed.utf8)), let report = tx.meter.parse(json),
+            let data = report["data"], let conflicts = data["conflicts"]?.elements
+        else { return false }
+        let cleaned = conflicts.map { conflict in
+            guard let namespace = conflict["subject"]?.string?.dropping(prefix: DocumentKind.context.name("")),
+                let key = conflict["detail"]?.string?.dropping(prefix: Contexts.entries.prefix),
+                let target = targets[Name(key).canonical]?[JSONText.canonical(Contexts.topic(of: Name(namespace)))],
+                stamp <= target.last, conflict["kept"] != "removed"
+            else { return conflict }
+            return conflict.overwritten(by: ["kept": "erased", "lost": "erased"])
+        }
+        guard cleaned != conflicts else { return false }
+        reports.append(
+            (event.id, Name(report["source"]?.plain ?? ""), data.overwritten(by: ["conflicts": .array(cleaned)])))
+        return true
+    }
+
+    /// Publishes the reports and the surviving writes again without the deleted values, so that the other conflicts stay
+    /// known, and a key's last change shows its value.
     package func finish(_ tx: inout Transaction) throws(NodeError) {
+        for (event, source, data) in reports {
+            tx.meter.beginUnit()
+            try tx.publish(topic: SystemTopic.cluster, Self.healed, source: source, id: Self.successor(of: event), data)
+        }
         for (key, written, event) in survivors where key.stamp(tx) == written {
             tx.meter.beginUnit()
             guard let entry = try key.entry(tx) else { continue }
-            // Each node that has found the event computes the same id.
-            let text = Array(event.text.utf8)
-            let id = UUID(computed: XXH64.hash(text.span.bytes), XXH64.hash(text.span.bytes, seed: 1))
-            try ContextChange(.set, key, from: .erased, to: entry.value, by: entry.agent).publish(as: id, &tx)
+            try ContextChange(.set, key, from: .erased, to: entry.value, by: entry.agent)
+                .publish(as: Self.successor(of: event), &tx)
         }
+    }
+
+    /// Each node that has found an event computes the same id for its replacement.
+    private static func successor(of event: UUID) -> UUID {
+        let text = Array(event.text.utf8)
+        return UUID(computed: XXH64.hash(text.span.bytes), XXH64.hash(text.span.bytes, seed: 1))
     }
 }
 

@@ -97,6 +97,16 @@ package struct ChatIdentity: Equatable, Sendable {
 
     package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool { membership(of: agent, tx) != nil }
 
+    /// Like `hasMember`, for the engine's check of an event's readers. An unreadable record admits nobody.
+    func lists(_ agent: Name, in documents: DocumentMap) -> Bool {
+        func value<Value>(_ field: Stored<Value>, of key: Name) -> Value? {
+            documents.field(field.name, of: field.kind.name(key)).flatMap { try? field.value(in: [$0]) }
+        }
+        let closedAt = value(Chat.Field.closedAt, of: key)
+        return keys.compactMap { value(Chat.Field.members[agent], of: $0)?.inEffect(closedAt: closedAt) }.first?.isIn
+            ?? false
+    }
+
     /// Nil unless the agent is a member. The first creation with a record of the agent decides.
     private func membership(of agent: Name, _ tx: borrowing Transaction) -> ChatMembership? {
         let closedAt = Chat.reporting(id, tx) { try Chat.Field.closedAt.value(of: key, tx) }

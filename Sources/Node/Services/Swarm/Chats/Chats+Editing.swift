@@ -153,7 +153,7 @@ extension Chats {
         let event = ChatCreated(
             chat: id, creator: creator, participants: agents, chatType: type, chatTopic: publicTopic(of: chat).string,
             atMs: tx.nowMs)
-        try tx.publish(event, source: creator)
+        try Self.publish(ChatCreated.type, about: id, concerning: [creator], source: creator, event, &tx)
         return .created(view(of: chat, tx), stamp: stamp)
     }
 
@@ -192,8 +192,8 @@ extension Chats {
         return stamp
     }
 
-    /// Returns the chat's topic for use in a `ChatEvents` event. Non-members can read those events, so the topic is
-    /// null unless the chat is open to all agents.
+    /// Returns the chat's topic for use in a `ChatEvents` event. Agents that have left can read some of those events, so
+    /// the topic is null unless the chat is open to all agents.
     private func publicTopic(of chat: Int) -> JSONValue {
         index[chat].join == .open ? JSONValue.optional(index[chat].topic) : JSONValue.null
     }
@@ -368,6 +368,18 @@ extension Chats {
         _ tx: inout Transaction
     ) throws(NodeError) {
         let data = ChatUpdated(chat: id, change: change, agent: agent, by: by).json.overwritten(by: .object(more))
-        try tx.publish(topic: ChatUpdated.topic, ChatUpdated.type, source: by ?? "operator", data)
+        try publish(ChatUpdated.type, about: id, concerning: [agent], source: by ?? "operator", data, &tx)
+    }
+
+    /// Unless any agent may join the chat, only its members and the concerned agents can read the event.
+    private static func publish(
+        _ type: String, about id: Name, concerning agents: [Name?], source: Name, _ data: some JSONRepresentable,
+        _ tx: inout Transaction
+    ) throws(NodeError) {
+        let key = ChatIdentity.holder(of: id, in: tx.documents)?.key ?? id
+        var readers = EventReaders(agents.compactMap { $0 })
+        readers.chat = key
+        let isOpen = (try? Field.join.value(of: key, tx)) == .open
+        try tx.publish(topic: eventsTopic, type, source: source, readers: isOpen ? nil : readers, data)
     }
 }

@@ -16,8 +16,10 @@ package struct Chats: Service, ~Copyable {
     typealias Member = (participant: Int, role: ChatRole)
 
     package static let declarations = Declarations(
-        reportedFields: [.chat: .all], reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
+        erasableFields: [.chat: .only([Chat.Field.topic.name])], reportedFields: [.chat: .all],
+        reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
         interpretations: [.chat: { $0.withChatID.asRoleOfRemoved }],
+        isChatMember: { ChatIdentity.containing($1, in: $2)?.lists($0, in: $2) ?? false },
         limits: [
             CountLimit(
                 "chats", ChatIndex.maximum, ceiling: ChatIndex.maximum, of: [.chat],

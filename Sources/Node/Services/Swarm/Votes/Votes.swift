@@ -229,7 +229,7 @@ package struct Votes: Service, ~Copyable {
             unit: "bytes for the names in the ballots for vote \(id.shown)", remedy: remedy, code: .conflict)
     }
 
-    /// Publishes a change to a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat
+    /// Publishes a change to a vote. Agents outside an open chat can read its events, so one about a vote in a chat
     /// has only the id and the status.
     private static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
         let terms = state.terms

@@ -74,7 +74,7 @@ extension Tasks {
     {
         try tx.publish(
             topic: Spending.topic, "ModelCalled", source: call.agent ?? "gateway", correlation: call.task, id: id,
-            readers: WorkReaders(call.payers.names + [call.agent ?? ""]), call)
+            readers: EventReaders(call.payers.names + [call.agent ?? ""]), call)
         var (isFirst, workflow) = (false, Name?.none)
         if let worker, try MovedDetails(of: worker.address.document, tx) != nil {
             workflow = worker.workflow

@@ -420,7 +420,7 @@ package struct Workflows: Service, ~Copyable {
                 topic: "\(Self.executionTopic)\(terms.listedWorkflow).\((caller ?? id).topicSegment)", type,
                 source: Name(tx.settings.name),
                 correlation: id, subject: terms.isForPostedTask ? terms.workflow : nil,
-                readers: WorkReaders(terms.owners + approvers), JSONValue.object(fields))
+                readers: EventReaders(terms.owners + approvers), JSONValue.object(fields))
         } catch {
             tx.log(.warning, "execution \(id.shown): cannot publish \(type): \(error.message)")
         }

@@ -29,7 +29,7 @@ struct AllowedAgents: Equatable, JSONRecord {
         return Grants(parse(granted, isDenial: false) + parse(denied, isDenial: true))
     }
 
-    func candidates(with skills: [Name]) -> WorkReaders.Candidates {
+    func candidates(with skills: [Name]) -> EventReaders.Candidates {
         .init(skills: skills, granted: granted, denied: denied)
     }
 

@@ -61,7 +61,7 @@ package struct LogLine: JSONRecord {
         try tx.publish(
             topic: Self.topic + (execution?.workflow ?? Self.unnamed).text, level.rawValue,
             source: agent ?? Name(tx.settings.name), correlation: execution?.id, id: id,
-            subject: postedTask, readers: WorkReaders(readers + [agent ?? ""]), as: .content,
+            subject: postedTask, readers: EventReaders(readers + [agent ?? ""]), as: .content,
             JSONValue.object(fields))
     }
 }

@@ -14,7 +14,7 @@ struct OutputBuffer: Sendable {
     let agent: Name
     /// See `TaskState.subject`.
     let subject: Name
-    let readers: WorkReaders
+    let readers: EventReaders
     /// The document that contains the task.
     let document: String
     let created: HybridTimestamp, incarnation: WorkIncarnation?

@@ -9,10 +9,10 @@ extension TaskState {
     var owners: [Name] { offer?.owners ?? [poster] }
 
     /// Its owners and latest workers, and while it is open, the agents that may claim it.
-    var readers: WorkReaders {
+    var readers: EventReaders {
         let involved = owners + claims.map(\.agent)
-        guard status == .open else { return WorkReaders(involved) }
-        var readers = WorkReaders(involved + terms.reservedFor)
+        guard status == .open else { return EventReaders(involved) }
+        var readers = EventReaders(involved + terms.reservedFor)
         if terms.reservedFor.isEmpty, offer?.restrictions.isEmpty ?? true {
             readers.candidates = record.allowedAgents?.candidates(with: terms.skills) ?? .init(skills: terms.skills)
         }
@@ -36,7 +36,7 @@ extension TaskSummary {
     func mayBeReadable(_ task: Name, _ tx: borrowing Transaction) -> Bool {
         let isOpen = status == .open
         if tx.caller.mayRead(
-            work: task, ofAgents: WorkReaders([createdBy, agent] + (isOpen ? reservedFor : [])).agents)
+            work: task, ofAgents: EventReaders([createdBy, agent] + (isOpen ? reservedFor : [])).agents)
         {
             return true
         }

@@ -13,7 +13,7 @@ extension ExecutionTerms {
     var starter: Name { by.isEmpty || by.text.hasPrefix(Self.schedulePrefix) ? author.name : by }
 
     /// The callers who may read all of it: its starter, and those who have defined it or a workflow above it.
-    var owners: [Name] { WorkReaders([starter, author.name] + definers.map(\.name)).agents }
+    var owners: [Name] { EventReaders([starter, author.name] + definers.map(\.name)).agents }
 
     func isReadable(by reader: Caller) -> Bool { reader.mayRead(work: workflow, ofAgents: owners) }
 }

@@ -279,8 +279,9 @@ extension Execution {
             "user_id": .name(terms.by.isEmpty ? terms.workflow : terms.by),
             "data": JSONValue.object(data).overwritten(by: reserved),
         ]
-        // Adapters keep the step from other tenants by this field, which no input can set.
-        let text = event.overwritten(by: .members(["addressed_to": target])).encoded()
+        let readers = part.target.map { EventReaders(terms.owners + (author.isOperator ? [$0] : [$0, source])).json }
+        // Adapters keep the step from other tenants by `addressed_to`, which no input can set.
+        let text = event.overwritten(by: .members(["addressed_to": target, "readers": readers])).encoded()
         try tx.chargingBlobs(to: terms.owner) { tx in
             try tx.acting(as: author) { _ = try $0.posting.accept(text.span.bytes) }
         }

@@ -128,7 +128,7 @@ extension Workflows {
     private static func checkMayRead(_ schedule: Schedule, _ tx: borrowing Transaction) throws(NodeError) {
         try tx.check(.use, .task, schedule.workflow)
         let owner = schedule.author.name
-        guard !tx.caller.mayRead(work: schedule.workflow, ofAgents: WorkReaders([owner]).agents) else { return }
+        guard !tx.caller.mayRead(work: schedule.workflow, ofAgents: EventReaders([owner]).agents) else { return }
         throw .foreign("the schedule", of: owner, named: schedule.workflow)
     }
 
