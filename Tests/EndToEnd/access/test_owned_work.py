@@ -143,6 +143,9 @@ def test_only_its_members_learn_who_is_in_a_closed_chat(cluster, lee, eve, terms
         outside += [seen_by(eve, ["/api/events/topic/ChatEvents?limit=1000"]), str(nats.exchange(""))]
     assert all(end in text and friend.name not in text for text in outside)
     assert chat in seen_by(friend, ["/api/events/topic/ChatEvents?limit=1000"])
+    cluster.operator.ok("DELETE", f"/api/chats/{chat}")
+    synchronize(cluster, eve)
+    assert [chat in str(it.events("ChatEvents")) for it in (friend, eve)] == [True, False]
 
 
 def test_workers_and_approvers_see_only_their_steps_of_an_execution(cluster, lee, eve):

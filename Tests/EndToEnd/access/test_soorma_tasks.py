@@ -61,6 +61,25 @@ def test_others_read_neither_the_input_nor_the_result_of_a_task(shared):
     poll(lambda: shared.operator.ok("GET", f"/api/groups/soorma%2F{colleague.name}%2Faction-requests")["open"] <= 1, 10, "it is skipped")
 
 
+def test_a_step_reaches_the_process_of_a_worker_that_it_names(shared):
+    clerk, mark = worker(shared), secret()
+    process = f"{clerk.name}-0123abcd"
+    with clerk.stream(f"/v1/events/stream?topics=action-requests&agent_id={process}&agent_name={clerk.name}") as stream:
+        step = {"id": "a", "event": "pay", "agent_id": process, "input": mark}
+        shared.operator.ok("POST", "/api/executions?wait_ms=0", {"name": mark, "steps": [step]})
+        assert mark in read_until(stream, mark)
+
+
+def test_a_client_that_only_listens_claims_no_task(shared):
+    listener, skill = shared.client(secret()), secret()
+    listener.ok("PUT", f"/api/agents/{listener.name}", {"capabilities": [skill]})
+    with working(listener) as stream:
+        task = post(poster := shared.agent(secret()), skill, "input")
+        assert poster.ok("GET", f"/api/tasks/{task}?wait_ms=1500")["status"] == "open"
+        listener.ok("POST", "/v1/agents", {"agentId": listener.name, "name": listener.name, "capabilities": [skill], "consumedEvents": ["pay"]})
+        assert task in read_until(stream, task)
+
+
 def test_the_task_of_a_revoked_poster_goes_only_to_a_worker_that_it_could_write_to(shared):
     payer, mark, control = worker(shared), secret(), secret()
     eve, ann = shared.agent(secret(), f"not write agent {payer.name}", role="agent"), shared.agent(secret())

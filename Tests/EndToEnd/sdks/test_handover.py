@@ -123,6 +123,19 @@ def test_a_result_of_receive_that_nobody_has_read_comes_again(bob):
     assert contents(bob.observer.receive()) == [1, 2]
 
 
+def test_a_task_that_fails_keeps_the_message_of_a_wrapped_receive(bob):
+    async def main():
+        async def work():
+            for message in await asyncio.create_task(me.receive()):
+                1 / (message.content - 1)
+
+        async with bob.client(AsyncClient) as me:
+            await asyncio.gather(work(), return_exceptions=True)
+
+    asyncio.run(main())
+    assert contents(bob.observer.receive()) == [0, 1, 2]
+
+
 def test_the_messages_that_a_loop_has_not_reached_come_again(bob):
     with bob.client() as me:
         for _ in me.receive():

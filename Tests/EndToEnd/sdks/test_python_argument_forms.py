@@ -243,7 +243,7 @@ async def lines():
 
 
 FORMLESS = {"generator": lambda: (it for it in "a"), "stream": lines, "reader": lambda: csv.reader(["a"]), "hash": hashlib.sha256,
-            "compressor": zlib.compressobj, "directory": os.scandir, "parser": ElementTree.XMLPullParser}
+            "compressor": zlib.compressobj, "directory": os.scandir, "matches": lambda: re.finditer("a", "aa"), "parser": ElementTree.XMLPullParser}
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")

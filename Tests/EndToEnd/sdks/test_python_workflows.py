@@ -35,15 +35,17 @@ def failure(cluster, target, input=None) -> str:
     return failed.value.execution.error
 
 
-def test_the_worker_of_a_workflow_takes_no_task_that_is_open_to_any_agent(hypha_node):
-    @workflow
+@pytest.mark.parametrize("skills", [[], ["double"]])
+def test_the_worker_of_a_workflow_takes_no_task_that_is_open_to_others(hypha_node, skills):
+    @workflow(capabilities=skills)
     def refund(amount: int) -> str:
         return "refunded"
 
     hypha_node.serve(refund)
-    task = hypha_node.client.request("POST", "/api/tasks", {"description": "double it", "input": 4, "created_by": "lee"})["id"]
+    task = hypha_node.client.request("POST", "/api/tasks", {
+        "description": "double it", "input": 4, "created_by": "lee", "skills_required": skills})["id"]
     assert hypha_node.client.execute(refund, 1) == "refunded"
-    hypha_node.serve(double)
+    hypha_node.serve(agent(name="doubler", capabilities=skills)(double.function))
     assert eventually(lambda: hypha_node.client.task(task).result, "it is done") == 8
 
 

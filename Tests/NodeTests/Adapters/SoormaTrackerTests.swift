@@ -166,14 +166,14 @@ struct SoormaTrackerTests {
         #expect(states().first == "t work pending")
     }
 
-    @Test("A plan with very many delegated tasks shows some of them, and overlong names are refused or unknown")
+    @Test("A plan with too many delegated tasks is refused, and overlong names are refused or unknown")
     mutating func muchOfIt() {
         plan()
         for n in 0..<300 {
             let body = #"{"taskId":"t\#(n)","planId":"p","eventType":"work"}"#
             #expect(world.soorma(0, .storeTaskContext, body).status == 200)
         }
-        #expect(actions().count == SoormaTracker.maximumTasks)
+        #expect(world.soorma(0, .plan("p")).status == 422)
         for plan in [String(repeating: "p", count: 5_000), String(repeating: "%/", count: 1_000)] {
             #expect(world.soorma(0, .plan(plan)).status == 404)
             #expect(world.soorma(0, .subPlans(plan: plan)).text == "[]")

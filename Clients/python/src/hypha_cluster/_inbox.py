@@ -7,7 +7,7 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -35,19 +35,24 @@ class Messages(list[Message]):
     #: The identities of the messages that no loop has finished; None until the first loop.
     unfinished: set[int] | None = None
     running_loops = 0
-    #: True for the result of an asyncio task that only receives, until the application looks at it.
-    is_unread = False
+    #: Set for the result of an asyncio task that only receives, until the application looks at it.
+    on_first_read: Callable[[], None] | None = None
+
+    def _note_read(self) -> None:
+        if (notify := self.on_first_read) is not None:
+            self.on_first_read = None
+            notify()
 
     def __len__(self) -> int:
-        self.is_unread = False
+        self._note_read()
         return super().__len__()
 
     def __getitem__(self, index: Any) -> Any:
-        self.is_unread = False
+        self._note_read()
         return super().__getitem__(index)
 
     def __iter__(self) -> Iterator[Message]:
-        self.is_unread = False
+        self._note_read()
         if self.unfinished is None:
             self.unfinished = {id(message) for message in super().__iter__()}
         self.running_loops += 1
@@ -84,7 +89,7 @@ class Batch:
         """Marks it as done, except for the messages that a loop has not finished."""
         for identity in list(self.messages.unfinished or ()):
             self.stamps.pop(identity, None)
-        self.state = "returned" if self.messages.is_unread else "done"
+        self.state = "done" if self.messages.on_first_read is None else "returned"
 
 
 class Inbox:
@@ -131,8 +136,17 @@ class Inbox:
         elif batch.state == "coming":
             batch.state = "held"
             self._watch(batch.caller)
-            batch.messages.is_unread = is_result_of_task
+            if is_result_of_task:
+                batch.messages.on_first_read = lambda: self._pass_on(batch)
         return batch.messages
+
+    def _pass_on(self, batch: Batch) -> None:
+        """The code that reads the messages is the one whose failure counts, as with `wait_for(receive())`."""
+        try:
+            batch.caller = current_caller()
+        except RuntimeError:
+            batch.caller = threading.current_thread()
+        self._watch(batch.caller)
 
     def abandon(self, batch: Batch) -> None:
         batch.state = "returned"

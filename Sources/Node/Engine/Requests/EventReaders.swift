@@ -133,7 +133,7 @@ extension Engine {
     func isAmong(_ readers: EventReaders, _ grants: Grants, _ caller: Caller?) -> Bool {
         if grants.allows(.act, .agent, all: .everything) { return true }
         if grants.allowsActing(asAnyOf: readers.agents.map(\.canonical)) { return true }
-        if let caller, readers.agents.contains(where: caller.stands) { return true }
+        if let caller, readers.agents.contains(where: { $0 == caller.agent || caller.stands(for: $0) }) { return true }
         guard let chat = readers.chat else { return grants.allows(.read, .task, all: .everything) }
         let agents = grants.namedAgents + (caller?.agent.map { [$0] } ?? [])
         meter.charge(steps: 20 * agents.count)

@@ -15,7 +15,7 @@ package struct TaskDefaults: Equatable, JSONRecord {
         .ifSet("lease_ms", \.leaseMs, .integer(leases), "How long a claim lasts unless it is renewed."),
         .field("strict", \.isStrict, .bool, "Makes each task strict from the agent's claim on."),
         .field(
-            "open_tasks", \.takesOpenTasks, .bool, "Whether it is given tasks that name neither an agent nor a skill."
+            "open_tasks", \.takesOpenTasks, .bool, "Whether it is given posted tasks that name no agent."
         ).omitting(json: "true"),
     ]
 

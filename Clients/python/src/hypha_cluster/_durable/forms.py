@@ -129,7 +129,7 @@ def kind_of(kind: type, packages: frozenset[str]) -> Kind:
 
 @_cached
 def _hides_position(kind: type) -> bool:
-    """Whether a resource is an iterator whose progress cannot be seen. A file shows it, and a cursor starts anew."""
+    """Whether it is an iterator whose progress only a form could show. A file shows it, and a cursor starts anew."""
     return _has_any(kind, ("__next__",)) and not issubclass(kind, io.IOBase) and not _has_any(kind, ("execute",))
 
 
@@ -185,6 +185,8 @@ class Forms:
         self._first_attributes: dict[int, tuple[Any, tuple[str, ...]]] = {}
         self._managers: dict[int, tuple[Any, Kind]] = {}
         self._module_variables: dict[str, set[int]] = {}
+        #: How many objects it has met that have no form and seem to be no data.
+        self._handles = 0
         #: The classes of the formless data that it has met.
         self.formless: list[type] = []
 
@@ -289,10 +291,14 @@ class Forms:
     def _read_library(self, value: Any, kind: Kind, reading: _Reading) -> None:
         """Takes back what it has read if the object turns out to be a resource."""
         tokens, seen, formless = len(reading.tokens), len(reading.seen), len(self.formless)
+        handles = self._handles
         try:
             parts = self._parts(value, kind)
             reading.tokens.append([type(value).__name__, len(parts)])
             self._read(parts, reading, is_in_library=True)
+            if self._handles > handles and _hides_position(type(value)):
+                # Its position may be in that handle, as with `re.finditer`.
+                self.formless.append(type(value))
         except _HasResource:
             del reading.tokens[tokens:], self.formless[formless:]
             while len(reading.seen) > seen:
@@ -385,8 +391,7 @@ class Forms:
             # A native class appends its `__dict__` once that is not empty.
             arguments, state = [*arguments, *(it for it in state if it is not own)], own
         if type(state) is dict and SCALARS.issuperset(map(type, state)):
-            # A library may create its private table when that is first read.
-            state = {name: None if type(it) is dict and not it and str(name)[:1] == "_" else it for name, it in state.items()}
+            state = {name: None if _is_private_table(name, it) else it for name, it in state.items()}
             state = self._without_caches(value, objects.without_transient(value, state), is_library=True)
         if isinstance(value, email.message.Message):
             state = state | {"_headers": _without_boundary(value)}
@@ -400,6 +405,7 @@ class Forms:
         if _has_any(kind, ("close",)) and not has_content:
             raise _HasResource
         if not _has_any(kind, _DATA_METHODS):
+            self._handles += 1
             contents = [it for it in gc.get_referents(value) if self.is_content(it)]
             return self._visible_state(value) + contents
         self.formless.append(kind)
@@ -461,6 +467,11 @@ class StableForms(Forms):
 
     def _visible_state(self, resource: Any) -> list[Any]:
         return []
+
+
+def _is_private_table(name: Any, value: Any) -> bool:
+    """Whether a library's attribute is a cache, or an empty table that it may create when that is first read."""
+    return str(name).startswith("_") and type(value) is dict and (not value or "cache" in name)
 
 
 def _without_boundary(message: email.message.Message) -> list[Any]:

@@ -22,9 +22,25 @@ package enum SoormaWorker {
                 let grants = (caller.body["grants"]?.elements ?? []).map(\.plain)
                 guard scope.tenant == nil || grants.contains("write task >") else { return .silence }
                 return .acting(as: scope.qualified(Name(agent)).text) {
-                    begin(scope.qualified(Name(agent)).text, most - 1)
+                    beginOnceItConsumes(scope.qualified(Name(agent)).text)
                 }
             })
+    }
+
+    /// A client that only listens to the topic could do no task.
+    private static func beginOnceItConsumes(_ agent: String) -> ExchangeStep {
+        consumedEvents(of: agent) { types in
+            types.isEmpty ? .pause(milliseconds: 2_000) { beginOnceItConsumes(agent) } : begin(agent, most - 1)
+        }
+    }
+
+    private static func consumedEvents(of agent: String, then: @escaping @Sendable ([String]) -> ExchangeStep)
+        -> ExchangeStep
+    {
+        let id = TenantScope.tenant(of: Name(agent)) == nil ? agent : agent.dropping(bytes: 37)
+        return .ask(.get("/v1/agents?agent_id=\(id)")) { known in
+            then((known.body["agents"]?.elements?.first?["consumedEvents"]?.elements ?? []).compactMap(\.string))
+        }
     }
 
     private static func begin(_ agent: String, _ more: Int) -> ExchangeStep {
@@ -35,11 +51,7 @@ package enum SoormaWorker {
 
     private static func run(_ task: JSONValue, _ agent: String) -> ExchangeStep {
         let claimed = ClaimedTask(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)
-        return .ask(
-            .get(
-                "/v1/agents?agent_id=\(TenantScope.tenant(of: Name(agent)) == nil ? agent : agent.dropping(bytes: 37))")
-        ) { known in
-            let types = (known.body["agents"]?.elements?.first?["consumedEvents"]?.elements ?? []).compactMap(\.string)
+        return consumedEvents(of: agent) { types in
             let wanted = task["capability"]?.string
             guard let type = types.first(where: { $0 == wanted }) ?? types.first else {
                 return claimed.report("fail", ("reason", .string("\(agent) takes no events")))

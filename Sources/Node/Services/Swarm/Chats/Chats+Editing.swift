@@ -349,6 +349,7 @@ extension Chats {
         let number = try self.chat(path.id, tx)
         try check(.delete, number, by, tx)
         let record = DeletedChats.Record(chat, index[number].generations)
+        let readers = index[number].join == .open ? nil : formerMembers(of: number)
         var stamp: HybridTimestamp?
         for key in chat.keys {
             try ChatKey(key).unlist(&tx)
@@ -358,8 +359,21 @@ extension Chats {
         }
         try DeletedChats.erase(record, &tx)
         for key in chat.keys { reload(key, tx) }
-        try tx.publish(ChatDeleted(chat: chat.id, by: by), source: by ?? "operator")
+        let event = ChatDeleted(chat: chat.id, by: by)
+        try tx.publish(topic: Self.eventsTopic, ChatDeleted.type, source: by ?? "operator", readers: readers, event)
         return .noContent(stamp: stamp)
+    }
+
+    /// The readers of a chat's last event, which has to name them. A chat may have more members than fit into one event.
+    private func formerMembers(of chat: Int) -> EventReaders {
+        var bytes = 0
+        let names = index[chat].members.map(index[chat].name).prefix {
+            bytes += $0.canonical.count
+            return bytes <= Self.maximumParticipantBytes
+        }
+        var readers = EventReaders(Array(names))
+        readers.chat = index[chat].identity?.key
+        return readers
     }
 
     /// Publishes `ChatUpdated`. `agent` is the subject of the change, and `by` is nil for an operator.

@@ -66,6 +66,9 @@ struct LocalCluster {
 
     /// Runs until every child has ended, and returns the exit code.
     mutating func run() -> Int32 {
+        for name in ["HYPHA_KEY", "HYPHA_KEY_FILE"] where ProcessEnvironment.variables[name] != nil {
+            announce("these nodes do not use \(name), which may be another cluster's; add -- --key-file FILE for a key")
+        }
         keyboard.open()
         defer { keyboard.close() }
         while true {

@@ -8,7 +8,7 @@ extension TaskState {
     func need(_ tx: borrowing Transaction) -> Workers.Need {
         guard let offer else {
             return Workers.Need(
-                agents: bids.isEmpty ? terms.reservedFor : bids.map(\.agent), skills: terms.skills, isRegistered: true,
+                agents: bids.isEmpty ? terms.reservedFor : bids.map(\.agent), skills: terms.skills, isPosted: true,
                 maximumPrice: terms.reward, restrictions: record.allowedAgents.map { [$0.grants] } ?? [],
                 prompts: terms.reservedFor.filter { Prompt.exists($0, tx) })
         }

@@ -25,8 +25,8 @@ package struct Workers: Sendable {
         /// One of these; any if there are none.
         var agents: [Name] = []
         var skills: [Name] = []
-        /// Whether the agent must have a manifest.
-        var isRegistered = false
+        /// The agent of a posted task must have a manifest, unlike that of a step.
+        var isPosted = false
         /// The highest price that the agent may ask; 0 for any.
         var maximumPrice = 0
         /// Each of these must allow `write agent` for it.
@@ -46,15 +46,12 @@ package struct Workers: Sendable {
         }
 
         func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-            guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
+            guard agents.isEmpty || agents.contains(agent), !isPosted || tx.agents.exists(agent),
                 maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
             else { return false }
-            if agents.isEmpty, skills.isEmpty {
-                // A gateway can only run prompts, so it would fail a task that is open to any agent.
-                guard !tx.agents.isGateway(agent), tx.agents.taskDefaults(of: agent).takesOpenTasks else {
-                    return false
-                }
-            }
+            // A gateway can only run prompts, so it would fail a task that is open to any agent.
+            if agents.isEmpty, skills.isEmpty, tx.agents.isGateway(agent) { return false }
+            if agents.isEmpty, isPosted, !tx.agents.taskDefaults(of: agent).takesOpenTasks { return false }
             for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
             return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
         }
