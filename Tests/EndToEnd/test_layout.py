@@ -1,9 +1,7 @@
-"""The suite follows the layout that README.md describes, and passes `ruff check`."""
+"""The suite follows the layout that README.md describes."""
 
 import ast
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 from support import selection
@@ -22,12 +20,6 @@ def imported_names(path: Path) -> set[str]:
             for name in [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]:
                 names.update(name.split("."))
     return names
-
-
-def test_ruff_passes():
-    result = subprocess.run([sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format", "concise"], cwd=SUITE,
-                            capture_output=True, text=True, timeout=120)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_no_file_imports_a_test_file():

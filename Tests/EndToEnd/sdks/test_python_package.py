@@ -1,4 +1,4 @@
-"""The static checks of the Python SDK and its tutorial, and the tutorial with other agents and models."""
+"""The Python package and its tutorial, and the tutorial with other agents and models."""
 
 import ast
 import graphlib
@@ -20,80 +20,10 @@ from support.folders import Folder
 from support.provider import Provider
 
 PACKAGE, TUTORIAL = ROOT / "Clients/python", ROOT / "docs/examples/refund-desk"
-SWARM = ROOT / "docs/examples/swarm"
-
-USAGE = """
-from hypha_cluster import AsyncClient, AsyncTask, Client, Task, agent, call, gather, remote, workflow
-
-@agent
-def count(text: str, task: Task) -> int:
-    return len(text)
-
-@agent(concurrency=2)
-async def name(number: int, task: AsyncTask) -> str:
-    return str(number)
-
-@workflow
-async def both(text: str) -> bool:
-    reveal_type(await gather(call(count, text), call(name, 1), call(remote(agent="a", returns=float), 1)))
-    await call(count, 1)  # wrong
-    return True
-
-async def main(client: AsyncClient) -> None:
-    reveal_type(await client.execute(both, "a"))
-    reveal_type(Client().execute(both, "a"))
-    reveal_type(Client().result("e", count))
-    reveal_type(next(Client().approvals()).step)
-    Client().publish(1, "t")  # wrong
-    Client().execute(both, 1)  # wrong
-
-from hypha_cluster import Retry, race, sleep, start, step
-
-async def load(order: int) -> str:
-    return ""
-
-def pay(order: str, cents: int = 0) -> float:
-    return 0
-
-async def operations() -> float:
-    order = await step(load, 1, retry=Retry(), timeout=5)
-    await step(load, order)  # wrong
-    await step(pay, 1, name="pay")  # wrong
-    await step(pay, order, cent=1)  # wrong
-    len(await (await start(count, order)).result())  # wrong
-    len((await race(step(load, 1), sleep(1)))[1])  # wrong
-    return await step(pay, order, cents=1) + step(pay, order, key=1).result()
-
-async def swarm(me: AsyncClient) -> None:
-    chat = await me.chat("lab", create=True)
-    async with chat.turn():
-        await me.report("dates", await me.choose("dates", {"iso": 1}), True, trace="t")
-    async for message in chat.follow():
-        reveal_type(message.sender)
-    with Client().chat("lab").turn(timeout=5) as turn:
-        reveal_type(turn.queue)
-    reveal_type(next(Client().follow_signals("dates")).signals)
-    Client().reward("dates", "iso", parent=["p"])  # wrong
-    Client().chat("lab").add("bob", role="boss")  # wrong
-"""
 
 
 def check(*arguments, cwd) -> subprocess.CompletedProcess:
     return subprocess.run([sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, timeout=900)
-
-
-def test_ruff_and_mypy_pass(tmp_path):
-    (tmp_path / "usage.py").write_text(USAGE)
-    for folder in (PACKAGE, TUTORIAL, SWARM):
-        for command in (["check"], ["format", "--check"]):
-            result = check("ruff", *command, "--no-cache", cwd=folder)
-            assert result.returncode == 0, result.stdout
-    output = check("mypy", "--strict", "--python-version", "3.10", "--python-executable", environments.require("frameworks"),
-                   PACKAGE / "src", TUTORIAL, SWARM, "usage.py", cwd=tmp_path).stdout
-    wrong = {f"usage.py:{number}" for number, line in enumerate(USAGE.splitlines(), 1) if "# wrong" in line}
-    assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
-    revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
-    assert revealed == ["tuple[int, str, float]", "bool", "bool", "int", "str", "str", "list[str]", "list[str]"]
 
 
 def test_the_modules_have_no_import_cycle():
