@@ -6,7 +6,7 @@ let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPath
     .deletingLastPathComponent()
 
 /// Every file the rules are for: Swift and C headers of the program, Python of its tests, and scripts.
-private func pages() throws -> [SourceFile] {
+func pages() throws -> [SourceFile] {
     var paths = ["Package.swift", ".ci/run"]
     for directory in ["Sources", "Simulations", "Tests"] {
         let inside = FileManager.default.enumerator(atPath: root.appending(path: directory).path(percentEncoded: false))

@@ -1,0 +1,103 @@
+import Testing
+
+/// The breaches that are older than their rules, each with the number of its items. Lower a number or delete a row, and
+/// never raise or add one.
+private let known: [String: Int] = [
+    "names Engine: Engine/": 1,
+    "names Engine: Engine/Archive/": 1,
+    "names Engine: Engine/Blobs/": 7,
+    "names Engine: Engine/History/": 7,
+    "names Engine: Engine/Log/": 8,
+    "names Engine: Engine/Quotas/": 3,
+    "names Engine: Engine/Rankings/": 1,
+    "names Engine: Engine/Requests/": 8,
+    "names Engine: Engine/Signals/": 1,
+    "names Engine: Engine/Status/": 7,
+    "names Engine: Engine/Store/": 9,
+    "names Engine: Engine/Subscriptions/": 5,
+    "names Engine: Engine/Sync/": 18,
+    "names later types: Engine/": 28,
+    "names later types: Engine/Archive/": 14,
+    "names later types: Engine/Blobs/": 4,
+    "names later types: Engine/History/": 5,
+    "names later types: Engine/Live/": 2,
+    "names later types: Engine/Log/": 10,
+    "names later types: Engine/Quotas/": 6,
+    "names later types: Engine/Rankings/": 2,
+    "names later types: Engine/Requests/": 8,
+    "names later types: Engine/Signals/": 3,
+    "names later types: Engine/Status/": 1,
+    "names later types: Engine/Subscriptions/": 10,
+    "names later types: Engine/Sync/": 5,
+    "names later types: Services/Work/": 3,
+    "names later types: Services/Work/Tasks/Assignment/": 3,
+    "names later types: Services/Work/Tasks/Concurrency/": 1,
+    "names later types: Services/Work/Tasks/Decisions/": 2,
+    "names later types: Services/Work/Tasks/Inbox/": 1,
+    "names later types: Services/Work/Tasks/Journal/": 7,
+    "names later types: Services/Work/Tasks/Output/": 1,
+    "names later types: Services/Work/Tasks/State/": 24,
+    "names later types: Services/Work/Workflows/Calls/": 3,
+    "names later types: Services/Work/Workflows/Control/": 2,
+    "names later types: Services/Work/Workflows/Definitions/": 3,
+    "names later types: Services/Work/Workflows/Executions/": 15,
+    "names later types: Services/Work/Workflows/Schedules/": 2,
+    "names later types: Services/Work/Workflows/Views/": 3,
+    "names later types: Services/Work/Workflows/Waits/": 3,
+    "over 100 methods: Engine": 519,
+    "over 100 methods: Execution": 110,
+    "over 100 methods: Queues": 117,
+    "over 100 methods: Tasks": 200,
+    "over 100 methods: Workflows": 268,
+]
+
+@Test("No wall has a new breach, and the list of known ones is exact")
+func walls() throws {
+    let found = Walls.breaches(try pages())
+    for breach in found where breach.items.count > known[breach.key, default: 0] {
+        let items = breach.items.prefix(20).joined(separator: ", ")
+        Issue.record("\(breach.key) (\(breach.items.count): \(items)); \(breach.instead)")
+    }
+    for (key, count) in known {
+        let left = found.first { $0.key == key }?.items.count ?? 0
+        if left < count { Issue.record("\(key) has shrunk to \(left); record that in `known`") }
+    }
+}
+
+private func breaches(_ files: [String: String]) -> [String] {
+    Walls.breaches(files.map { SourceFile(path: "Sources/Node/" + $0.key, text: $0.value) }).map(\.key)
+}
+
+@Test("Only the wiring and Transaction name the engine")
+func namingTheEngine() {
+    #expect(breaches(["Engine/Sync/A.swift": "extension Engine {\n}"]) == ["names Engine: Engine/Sync/"])
+    #expect(breaches(["Engine/A.swift": "func f(_: Engine.Opening) {}"]) == ["names Engine: Engine/"])
+    #expect(breaches(["Engine/Sync/A.swift": "/// As `Engine` does.\nstruct EngineView {}"]).isEmpty)
+    #expect(
+        breaches(["Engine/Transaction/A.swift": "let a: Engine", "Engine/Engine.swift": "struct Engine {}"]).isEmpty)
+}
+
+@Test("A folder names the types of earlier folders, and none of later ones")
+func orderOfFolders() {
+    let (log, sync) = ("Engine/Log/Events/A.swift", "Engine/Sync/B.swift")
+    #expect(
+        breaches([log: "let a = Lease.none", sync: "package struct Lease {}"]) == ["names later types: Engine/Log/"])
+    #expect(breaches([sync: "let a = Lease.none", log: "package struct Lease {}"]).isEmpty)
+    #expect(breaches([log: "let a: Other.Lease", sync: "package struct Lease {}"]).isEmpty)
+    #expect(breaches([log: "private struct Lease {}", sync: "private struct Lease {}"]).isEmpty)
+    #expect(
+        breaches([
+            "Services/Work/Tasks/State/A.swift": "extension Tasks {}", "Services/Work/Tasks/B.swift": "struct Tasks {}",
+        ])
+            == ["names later types: Services/Work/Tasks/State/"])
+}
+
+@Test("The methods of a type count across its extensions, without those of nested types")
+func sizeOfTypes() {
+    let half = String(repeating: "    mutating func f() {}\n", count: Walls.maximumMethods / 2)
+    let nested = "    struct Inner {\n        func f() {}\n    }\n"
+    var files = ["A.swift": "struct Big: ~Copyable {\n\(half)\(nested)}", "B.swift": "extension Big {\n\(half)}"]
+    #expect(breaches(files).isEmpty)
+    files["C.swift"] = "extension Big {\n    private static func g() {}\n}"
+    #expect(breaches(files) == ["over 100 methods: Big"])
+}
