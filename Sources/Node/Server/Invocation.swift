@@ -39,11 +39,7 @@ enum Invocation {
         case "help":
             guard arguments.count > 1 else { return .print(overview) }
             return try parse(Array(arguments.dropFirst()) + ["--help"], process)
-        default:
-            let grammar = Self.grammar
-            do throws(UsageError) { return try read(grammar.match(arguments), process) } catch {
-                throw grammar.explain(error, in: arguments)
-            }
+        default: return try read(grammar.match(arguments), process)
         }
     }
 
@@ -51,7 +47,7 @@ enum Invocation {
         switch match {
         case .help(let text): return .print(text)
         case .command(let type, let arguments):
-            try Variables.check(process.environment, for: type, commands: commands)
+            try Variables.check(process.environment, commands: commands)
             let command = try type.read(arguments, process)
             if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
             return .run(command)

@@ -64,48 +64,10 @@ struct GrammarTests {
         }
     }
 
-    @Test(
-        "An old form is refused with the user's own line in the new form",
-        arguments: [
-            ("agents ada", "agent show ada"),
-            ("agents ada --set a=1 --register --set b=2", "agent register ada --set 'a=1' --set 'b=2'"),
-            ("chats lab --say hi --agent ada", "chat say lab hi --agent ada"),
-            ("chats --json lab --limit=5", "chat read lab --last 5 --json"),
-            ("chats lab --say -_- --agent ada", "chat say --agent ada -- lab -_-"),
-            ("emit --type reward --scope ui --agent a --pattern p --value 1", "signal reward ui p --agent a --value 1"),
-            ("emit --data [1] --topic t --type x --agent a", "event publish t x '[1]' --agent a"),
-            ("watch", "event follow"), ("tasks t --steps --prompts", "task steps t --prompts"),
-            ("tasks --post d --skill s --agent a", "task post d --capability s --agent a"),
-            ("context plans goal --set -3", "context set plans goal -3"),
-            ("execution e --reject --approve s", "execution reject e s"),
-            ("execution --by ada --status failed", "execution list --agent ada --status failed"),
-            ("messages bob --from ada --send hi", "message send bob hi --agent ada"),
-            ("workflow w --set f --run 1 --json", "workflow set w f --json\n  hypha workflow run w 1 --json"),
-            ("bench post --seconds 1", "bench post --duration DURATION"),
-            ("tenant cap acme --per day --usd 1", "tenant set-cap acme --usd 1 --per day"),
-        ])
-    func oldForm(old: String, new: String) {
-        #expect(outcome(words(old)) == "this form of the command has been replaced; use:\n  hypha \(new)")
-    }
-
-    @Test("Every old form is refused, and its new form has only flags that exist")
-    func oldForms() throws {
-        for form in OldForm.all {
-            #expect(!grammar.commands.contains { $0.page.name == outcome(words(form.old)) }, "\(form.old)")
-            for line in form.new {
-                guard case .command(let command, let arguments) = try grammar.match(words(line)) else { continue }
-                let flags = arguments.filter { $0.hasPrefix("--") }
-                #expect(flags.allSatisfy { flag in command.rows.contains { "--\($0.name)" == flag } }, "\(line)")
-            }
-        }
-    }
-
-    @Test("A mistake in a new form is not taken for an old form")
+    @Test("A mistake is refused with what was probably meant")
     func mistakes() {
         #expect(outcome(words("workflow show")).hasPrefix("NAME is missing"))
         #expect(outcome(words("tasks list --limt 1")).hasSuffix("did you mean --limit?"))
-        #expect(
-            outcome(words("tasks lst"))
-                == "'lst' is not a verb of hypha task; did you mean list? If it is a name, use:\n  hypha task show lst")
+        #expect(outcome(words("tasks lst")) == "'lst' is not a verb of hypha task; did you mean list?")
     }
 }

@@ -110,7 +110,6 @@ struct InvocationTests {
         #expect(refusal("members", accepted) == nil)
         for line in ["serve", "cluster"] {
             #expect(refusal(line, ["HYPHA_NODES": "a:1,b:2", "HYPHA_BIN": "/bin/hypha"]) == nil)
-            #expect(refusal(line, ["HYPHA_NODE": "a:1"]) == nil)
         }
         #expect(refusal("members", ["HYPHA_NODE": "a:1"])?.message.contains("did you mean HYPHA_NODES") == true)
         #expect(refusal("serve --help", ["HYPHA_JION": "a:1"]) == nil)

@@ -50,22 +50,6 @@ package struct Grammar {
         return .command(command, arguments: rest)
     }
 
-    /// Replaces the error for a refused command line with the line's new form, if it has the form of an earlier release.
-    package func explain(_ error: UsageError, in arguments: [String]) -> UsageError {
-        let verbs = arguments.first.flatMap(noun)?.verbs ?? []
-        // A noun alone has shown its verbs.
-        guard arguments.count > 1 || verbs.isEmpty else { return error }
-        guard let lines = OldForm.translate(OldForm.Line(arguments), verbs: verbs) else { return error }
-        let text = lines.map { "\n  \($0.text)" }.joined()
-        if let word = arguments.dropFirst().first, !word.hasPrefix("-"), !verbs.contains(word),
-            nearest(to: word, in: verbs) != nil
-        {
-            return UsageError("\(error.message) If it is a name, use:\(text)", command: error.command)
-        }
-        let name = lines[0].words.prefix(noun(lines[0].words[0]) == nil ? 1 : 2).joined(separator: " ")
-        return UsageError("this form of the command has been replaced; use:\(text)", command: name)
-    }
-
     private func noun(_ word: String) -> Noun? { nouns.first { $0.name == word || $0.plural == word } }
 
     private static func match(_ command: any Command.Type, _ arguments: [String]) -> Match {

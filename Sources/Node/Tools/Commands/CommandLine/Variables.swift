@@ -12,12 +12,7 @@ package enum Variables {
     ///
     /// The environment is shared with other programs, so an unknown name alone is no mistake: a provider's `key_env`
     /// may have the prefix, and Kubernetes sets `HYPHA_SERVICE_HOST` and `HYPHA_PORT` for a service named `hypha`.
-    package static func check(
-        _ environment: [String: String], for command: any Command.Type, commands: [any Command.Type]
-    ) throws(UsageError) {
-        var environment = environment
-        // `hypha env` of version 0.1.0 set this. It misleads only a command that connects to nodes.
-        if !command.allRows.contains(where: { $0.name == "node" }) { environment["HYPHA_NODE"] = nil }
+    package static func check(_ environment: [String: String], commands: [any Command.Type]) throws(UsageError) {
         let flags = commands.flatMap { $0.allRows }
         let known = Set(flags.filter(\.hasVariable).map(\.variable) + withoutFlag).sorted()
         let serviceLinks = environment.keys.filter { $0.hasSuffix("_SERVICE_HOST") }.flatMap { host in
