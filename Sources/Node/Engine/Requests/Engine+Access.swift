@@ -173,7 +173,9 @@ extension Engine {
         return readEvent(at: position) { json in
             meter.charge(steps: 4, bytes: 2 * json.byteCount)
             if let grants = reader.grants {
-                guard let view = EventView(json), mayRead(view, json, with: grants, of: reader) else { return nil }
+                guard let view = EventView(json), mayRead(view, json, with: grants, as: reader.ownNames) else {
+                    return nil
+                }
             }
             return body(json)
         }
@@ -186,11 +188,13 @@ extension Engine {
 
     /// Whether a reader may see an event.
     func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
-        reader.grants.map { mayRead(event, json, with: $0, of: reader) } ?? true
+        reader.grants.map { mayRead(event, json, with: $0, as: reader.ownNames) } ?? true
     }
 
     /// Whether the grants allow reading an event. Always false for chat messages, which the chat service checks.
-    func mayRead(_ event: EventView, _ json: RawSpan, with grants: Grants, of caller: Caller? = nil) -> Bool {
+    func mayRead(_ event: EventView, _ json: RawSpan, with grants: Grants, as names: @autoclosure () -> [Name] = [])
+        -> Bool
+    {
         let address = json.extracting(event.address)
         switch event.kind {
         case .semp: return grants.allows(.read, .scope, address)
@@ -198,7 +202,7 @@ extension Engine {
             guard grants.allows(.read, .topic, address) else { return false }
             if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
             if event.isChatReview(json), !grants.allowsActing(asAnyOf: ChatReview.reviewers(of: json)) { return false }
-            if let readers = event.readersOnMixedTopic(json), !isAmong(readers, grants, caller) { return false }
+            if let readers = event.readersOnMixedTopic(json), !isAmong(readers, grants, as: names()) { return false }
             guard let report = declarations.report(on: address) else { return true }
             return report.allows(.read, event, json, with: grants) || takesPart(in: event, json, report, with: grants)
         case .message:

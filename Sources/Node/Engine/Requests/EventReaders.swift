@@ -38,6 +38,7 @@ package struct EventReaders: Equatable, JSONRecord {
         .compactMap { AddressPattern(Array($0.utf8)) }
     /// The topics on which only some events have readers, and the others are public.
     fileprivate static let mixedTopics = ["ChatEvents", "action-results", "action-requests"].map { Array($0.utf8) }
+    static let mixedPatterns = mixedTopics.compactMap { AddressPattern($0) }
 
     /// Sorted, and without operators, who need no entry.
     package private(set) var agents: [Name] = []
@@ -81,6 +82,9 @@ extension EventView {
 }
 
 extension Caller {
+    /// Its subject and its agent, for which it needs no `act` grant.
+    var ownNames: [Name] { [Name(rights.subject)] + (agent.map { [$0] } ?? []) }
+
     /// Whether it is this subject or agent, or may act as it.
     package func stands(for name: Name) -> Bool { name.text == rights.subject || may(.act, .agent, name) }
 
@@ -129,13 +133,13 @@ extension Engine {
         return false
     }
 
-    /// Whether grants cover the readers of an event on a mixed topic. `caller` is nil if many sessions share the grants.
-    func isAmong(_ readers: EventReaders, _ grants: Grants, _ caller: Caller?) -> Bool {
+    /// Whether grants cover the readers of an event on a mixed topic. `names` are `Caller.ownNames`.
+    func isAmong(_ readers: EventReaders, _ grants: Grants, as names: [Name]) -> Bool {
         if grants.allows(.act, .agent, all: .everything) { return true }
         if grants.allowsActing(asAnyOf: readers.agents.map(\.canonical)) { return true }
-        if let caller, readers.agents.contains(where: { $0 == caller.agent || caller.stands(for: $0) }) { return true }
+        if readers.agents.contains(where: names.contains) { return true }
         guard let chat = readers.chat else { return grants.allows(.read, .task, all: .everything) }
-        let agents = grants.namedAgents + (caller?.agent.map { [$0] } ?? [])
+        let agents = Set(grants.namedAgents + names)
         meter.charge(steps: 20 * agents.count)
         return agents.contains { declarations.isChatMember?($0, chat, documents) == true }
     }

@@ -8,12 +8,12 @@ extension Engine {
     mutating func deliver(_ event: EventView, _ json: RawSpan, at position: Int, _ reaction: inout Reaction) {
         guard fanOut.stoppedAt == nil else { return }
         var channels = exchange(&fanOut.channels, with: [])
-        let (steps, isRestricted) = findChannels(for: event, json, at: position, into: &channels)
+        let (steps, isReview) = findChannels(for: event, json, at: position, into: &channels)
         if fanOut.admit(eventAt: position, bytes: json.byteCount, channels: channels.count, matchingSteps: steps),
             !channels.isEmpty
         {
-            if isRestricted {
-                send(restricted: event, json, at: position, on: channels, &reaction)
+            if isReview {
+                send(review: event, json, at: position, on: channels, &reaction)
             } else {
                 broadcast(json, at: position, on: channels, &reaction)
             }
@@ -63,8 +63,8 @@ extension Engine {
         if notifications.followed.contains(.bus) { note(.liveEvent(json.array, id: event.id, isOwn: isOwn)) }
         if !sessions.replaying.isEmpty { deliverToReplayingSessions(live: event, json, &reaction) }
         var channels: [ChannelID] = []
-        let (steps, isRestricted) = findChannels(for: event, json, at: nil, into: &channels)
-        guard !channels.isEmpty, !isRestricted else { return }
+        let (steps, isReview) = findChannels(for: event, json, at: nil, into: &channels)
+        guard !channels.isEmpty, !isReview else { return }
         guard fanOut.admitLiveEvent(bytes: json.byteCount, channels: channels.count, matchingSteps: steps) else {
             return live.counters.dropped += channels.count
         }
@@ -99,21 +99,18 @@ extension Engine {
     /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,
     /// the compiler would copy `sessions` and `index` for each event.
     ///
-    /// For an event that names its readers, it finds all channels that match, because the sessions of one channel act as
-    /// different agents.
+    /// For a `ChatReview`, it finds all channels that match, because the sessions of one channel act as different agents.
     @inline(never) private func findChannels(
         for event: EventView, _ json: RawSpan, at position: Int?, into channels: inout [ChannelID]
-    ) -> (steps: Int, isRestricted: Bool) {
+    ) -> (steps: Int, isReview: Bool) {
         if let position, index.isDeleted(position) { return (0, false) }
         var steps = sessions.channels(for: event, json, into: &channels)
-        if !channels.isEmpty, event.isChatReview(json) || event.readersOnMixedTopic(json) != nil {
-            return (steps + sessions.count / 16, true)
-        }
+        if !channels.isEmpty, event.isChatReview(json) { return (steps + sessions.count / 16, true) }
         guard sessions.restrictedChannels > 0 else { return (steps, false) }
         channels.removeAll { channel in
             guard let grants = sessions.grants(of: channel) else { return false }
             steps += 2 + grants.all.count / 8
-            return !mayRead(event, json, with: grants)
+            return !mayRead(event, json, with: grants, as: sessions.subscription(of: channel).names)
         }
         return (steps, false)
     }
@@ -132,16 +129,14 @@ extension Engine {
         counters.delivered += channels.count
     }
 
-    /// Sends an event that names its readers to those sessions of the channels that may read it.
+    /// Sends a `ChatReview` to those sessions of the channels that may read it.
     private mutating func send(
-        restricted event: EventView, _ json: RawSpan, at position: Int, on channels: [ChannelID],
-        _ reaction: inout Reaction
+        review event: EventView, _ json: RawSpan, at position: Int, on channels: [ChannelID], _ reaction: inout Reaction
     ) {
-        let reviewers = event.isChatReview(json) ? ChatReview.reviewers(of: json) : nil
+        let reviewers = ChatReview.reviewers(of: json)
         let readers = sessions.ids(on: Set(channels)) { caller in
-            // This test spares parsing a review for most sessions.
-            if let reviewers, caller.grants?.allowsActing(asAnyOf: reviewers) == false { return false }
-            return mayRead(event, json, for: caller)
+            // The first test spares parsing the event for most sessions.
+            caller.grants?.allowsActing(asAnyOf: reviewers) ?? true && mayRead(event, json, for: caller)
         }
         var frames = BroadcastFrames()
         for id in readers {

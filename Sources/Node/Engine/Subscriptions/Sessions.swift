@@ -32,6 +32,8 @@ package struct Sessions: Sendable {
         package var agent: Name?
         /// The read grants; nil for all events.
         package var grants: Grants?
+        /// `Caller.ownNames`, if a filter can match a topic on which only some events have readers.
+        var names: [Name] = []
 
         /// Every SEMP event on `/ws`, as plain SEMP clients expect.
         package static let standard = Subscription(filters: [.everySEMPEvent])
@@ -307,10 +309,17 @@ package struct Sessions: Sendable {
             $0.kind == .bus && EventReaders.topics.contains(where: ($0.address ?? .everything).overlaps)
         }
         let reading = wantsWork ? session.caller.rights.reading : session.caller.rights.reading?.withoutOwnWork
-        let subscription = Subscription(
+        var subscription = Subscription(
             filters: filters, form: session.form, wantsCursors: session.wantsCursors,
             agent: wantsChats ? session.agent : nil,
             grants: wantsPrivate ? reading : reading?.withoutAgentNamespaces)
+        let wantsMixed = filters.contains {
+            $0.kind == .bus && EventReaders.mixedPatterns.contains(where: ($0.address ?? .everything).overlaps)
+        }
+        // Such events cannot go to single sessions of a shared channel, because they would overtake its backlog.
+        if wantsMixed, let grants = session.caller.grants {
+            (subscription.grants, subscription.names) = (grants, session.caller.ownNames)
+        }
         let old = session.channel
         let new = session.resume != nil || subscription.filters.isEmpty ? nil : channel(for: subscription)
         guard new != old else { return }
