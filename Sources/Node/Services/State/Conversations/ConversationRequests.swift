@@ -80,6 +80,7 @@ struct KeyChanges: JSONRecord {
     struct Entry: JSONRecord {
         var key: Name = "", value = JSONValue.null
 
+        static let requestSchemaName: String? = "ConversationEntry"
         static let fields: [JSONField<Self>] = [.required("key", \.key, .key), .required("value", \.value, .json)]
     }
 

@@ -21,7 +21,7 @@ package struct Conversations: Service, ~Copyable {
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/conversations", "List the caller's conversations", about: "In no useful order.", tag: tag,
-            needs: [], statuses: [200: "Their ids.", 403: foreign]
+            needs: [], statuses: [200: "Their ids.", 403: foreign, 404: "The task in `for_task` is unknown."]
         ) { (_, query: ConversationList, tx) in try query.respond(&tx) },
         Route(
             .get, path, "List the keys and values of a conversation",
