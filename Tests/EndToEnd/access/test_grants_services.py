@@ -157,9 +157,10 @@ def test_chat_events_show_neither_votes_nor_the_topic_of_a_closed_chat(cluster):
     assert node.post("/api/votes", vote).status_code == 201
     for agent in ("ada", "bob"):
         assert node.post("/api/votes/v1/ballots", {"agent_id": agent, "option": mark + "a"}).status_code == 200
-    eve = cluster.token("eve9")
-    poll(lambda: "vote_ended" in fetch(node, "GET", "/api/events/topic/ChatEvents", eve)[1], 10, "the vote ends")
-    assert mark not in fetch(node, "GET", "/api/events/topic/ChatEvents", eve)[1]
+    bob, eve = cluster.token("bob"), cluster.token("eve9")
+    poll(lambda: "vote_ended" in fetch(node, "GET", "/api/events/topic/ChatEvents", bob)[1], 10, "the vote ends")
+    assert mark not in fetch(node, "GET", "/api/events/topic/ChatEvents", bob)[1]
+    assert '"closed"' not in fetch(node, "GET", "/api/events/topic/ChatEvents", eve)[1]
 
 
 def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):

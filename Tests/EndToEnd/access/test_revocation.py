@@ -29,7 +29,7 @@ def pair(tmp_path_factory):
 
 
 def test_a_revocation_ends_every_stream_and_ticket_at_another_node(pair):
-    ada = pair.agent("ada")
+    ada = pair.agent("ada", "read task >", role="agent")
     remote, nobody = ada.at(pair[1]), Client(pair[1], None)
     with_ticket = "/api/stream?topic=news&ticket=" + remote.ok("POST", "/api/access/tickets?path=/api/stream")["ticket"]
     paths = ["/api/stream?topic=news", "/api/stream?topic=news&group=g", "/compat/aethermind/api/logs/stream", "/api/context/x/watch",

@@ -282,7 +282,9 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
         asking = post(node, "far", "ask")
         for asked, answer in (("ask", "again"), ("again", "green")):
             assert outcome(node, asking)["question"] == f"Which colour ({asked})?"
-            assert node.post(f"/api/tasks/{asking}/input", {"text": answer}).ok
+            [question] = (it for it in node.get("/api/approvals").json() if it.get("task_id") == asking)
+            named = {key: question[key] for key in ("step", "question_digest")}
+            assert node.post(f"/api/tasks/{asking}/input", {"text": answer, **named}).ok
         assert outcome(node, asking)["result"] == "GREEN"
 
         unwanted, long = post(node, "far", "long, unwanted"), post(node, "far", "long")

@@ -74,6 +74,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     votes(walk, ada, bob)
     adapters(walk, bob)
     context(walk, ada)
+    conversations(walk, ada)
     batch(walk, ada)
     soorma_events(walk)
     soorma_registry(walk)
@@ -538,6 +539,15 @@ def context(walk, ada):
     assert len(walk("GET", "/api/context/{namespace}/history", place)) == 2
     walk("DELETE", path, place, "plan", by=ada)
     assert walk("DELETE", "/api/context/{namespace}", place, by=ada) == {"deleted": 0}
+
+
+def conversations(walk, ada):
+    id, path = uuid.uuid4().hex, "/api/conversations/{id}"
+    walk("PUT", path + "/{key}", id, "title", body={"value": "Refund"}, by=ada)
+    walk("PATCH", path, id, body={"set": [{"key": "state", "value": 1}], "delete": ["other"]}, by=ada)
+    assert walk("GET", path + "/{key}", id, "title", by=ada)["value"] == "Refund"
+    assert len(walk("GET", path, id, by=ada)) == 2 and id in str(walk("GET", "/api/conversations", by=ada))
+    walk("DELETE", path, id, by=ada)
 
 
 def batch(walk, ada):

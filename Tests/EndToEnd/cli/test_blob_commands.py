@@ -53,7 +53,8 @@ def test_a_file_is_uploaded_listed_downloaded_and_deleted(node, tmp_path):
     (tmp_path / "a.png").write_bytes(content := png())
     done = hypha(node, "blob", "put", tmp_path / "a.png", "--node", f"127.0.0.1:{free_ports(1)},{node.url}")
     assert json.loads(done.stdout) == {"$blob": digest_of(content), "size": len(content), "media_type": "image/png", "name": "a.png"}
-    assert done.stderr == b""
+    # The command was given two nodes.
+    assert done.stderr.decode() == f"warning: {node.url} has no peer, so writes have only one copy until it reaches one\n"
     assert f"{digest_of(content)} {len(content)} 1" in " ".join(hypha(node, "blob", "list", text=True).stdout.split())
     hypha(node, "blob", "get", digest_of(content), tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == content

@@ -22,6 +22,7 @@ from support.probes.inputs import (
     bus,
     encode,
     fields,
+    local,
     name,
     names,
     nested,
@@ -484,9 +485,9 @@ def remote_mailbox(t):
     agent = remote_agent(t)
     with t.frozen_peer():
         # The message that `remote_agent` took can still be in memory.
-        t.fill(1_999, lambda _: mail(agent))
+        t.fill(1_999, lambda _: local(mail(agent)))
         assert t.metric("messages_forgotten_total") == 0
-        t.fill(2, lambda _: mail(agent))
+        t.fill(2, lambda _: local(mail(agent)))
         assert t.metric("messages_forgotten_total") > 0 and t.metric("messages_waiting") == 2_000
 
 

@@ -98,3 +98,8 @@ def introduce(agent: str, **manifest) -> bytes:
 
 def nats_publish(subject: str, payload: bytes = b"", reply: str = "") -> bytes:
     return " ".join(filter(None, ["PUB", subject, reply, str(len(payload))])).encode() + b"\r\n" + payload + b"\r\n"
+
+
+def local(request: bytes) -> bytes:
+    """The same request, which waits for no copy at a peer."""
+    return request.replace(b"\r\n", b"\r\nHypha-Ack: local\r\n", 1)

@@ -3,13 +3,14 @@
 from support.clocks import token
 from support.cluster import poll
 from support.history import create_group
-from support.probes.inputs import DAY, DELETE, GET, KIB, MIB, MINUTE, POST, PUT, bus, name, publish, uid
+from support.probes.inputs import DAY, DELETE, GET, KIB, MIB, MINUTE, POST, PUT, bus, local, name, publish, uid
 from support.probes.table import Section
 from support.probes.target import PATIENCE_S, hypha
 from support.readers import EventStream
 from support.retention import publish_until_refused
 
 probe = Section("Waits for other nodes")
+probe.unreachable("It is a limit of the clients, and not of a node.", "writes with one copy that a client keeps to send again")
 
 
 @probe("requests that wait for their `Hypha-Clock`", flags=("--clock-wait", "60s"))
@@ -124,7 +125,7 @@ def entry_size(t):
 @probe("bytes not yet sent to a peer", peer=True)
 def unsent_bytes(t):
     with t.frozen_peer():
-        t.fill(24, lambda _: publish(bus("x" * 1_000_000)))
+        t.fill(24, lambda _: local(publish(bus("x" * 1_000_000))))
     t.send(POST("/api/events?ack=mem:2", bus()))
     assert t.metric("link_overflowed_total") == 0
 

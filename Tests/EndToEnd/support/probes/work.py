@@ -3,7 +3,7 @@
 from collections import Counter
 
 from support.cluster import poll
-from support.probes.inputs import ALL, DAY, DELETE, GET, HOUR, KIB, MIB, POST, PUT, introduce, name, names, numbers, words
+from support.probes.inputs import ALL, DAY, DELETE, GET, HOUR, KIB, MIB, POST, PUT, introduce, local, name, names, numbers, words
 from support.probes.table import Section
 from support.probes.target import PATIENCE_S
 
@@ -118,7 +118,7 @@ def unsettled_workflow_versions(t):
         return PUT("/api/workflows/w", {"steps": [WORK | {"input": number}]})
 
     with t.frozen_peer():
-        t.fill(1_000, define, 507)
+        t.fill(1_000, lambda number: local(define(number)), 507)
     poll(lambda: t.exchange(define(1_000)).status == 201, 60, "the versions have reached the peer")
 
 
@@ -325,7 +325,7 @@ def answer_sizes(t):
     t.send(POST("/api/tasks/t/journal", claim(t) | {"after": None, "entries": questions}, by="bob"))
     for verb in "messages", "input":
         t.send(POST(f"/api/tasks/t/{verb}", {"data": "x" * (MIB - 20)}, by="ada"), 413)
-    assert t.count_until(413, 10, lambda _: POST("/api/tasks/t/input", {"data": "x" * 940 * KIB}, by="ada")) == 8
+    assert t.count_until(413, 10, lambda n: POST("/api/tasks/t/input", {"data": "x" * 940 * KIB, "step": f"q{n}"}, by="ada")) == 8
     t.get("/api/approvals")
 
 
