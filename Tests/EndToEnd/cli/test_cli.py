@@ -106,7 +106,7 @@ def test_the_version_is_that_of_the_node(one):
     (["event", "publish", "a", "b", "{", "--agent", "ada"], ["DATA", "JSON"]),
     (["task"], ["post", "cancel"]),
     (["task", "cancle", "t"], ["cancle", "did you mean cancel?"]),
-    (["chats", "lab", "--say", "on friday?", "--agent", "ada"], ["hypha chat say lab 'on friday?' --agent ada"]),
+    (["chats", "lab", "--say", "on friday?", "--agent", "ada"], ["'lab' is not a verb of hypha chat"]),
     (["events", "--scope", "a", "--trace", "b"], ["--scope", "--trace"]),
     (["bench"], ["post", "fanout"]),
     (["bench", "post", "--connections", "many"], ["--connections", "many"]),
