@@ -281,9 +281,8 @@ def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):
 
         asking = post(node, "far", "ask")
         for asked, answer in (("ask", "again"), ("again", "green")):
-            assert outcome(node, asking)["question"] == f"Which colour ({asked})?"
-            [question] = (it for it in node.get("/api/approvals").json() if it.get("task_id") == asking)
-            named = {key: question[key] for key in ("step", "question_digest")}
+            assert (task := outcome(node, asking))["question"] == f"Which colour ({asked})?"
+            named = {"step": task.get("question_step"), "question_digest": task.get("question_digest")}
             assert node.post(f"/api/tasks/{asking}/input", {"text": answer, **named}).ok
         assert outcome(node, asking)["result"] == "GREEN"
 

@@ -146,8 +146,8 @@ def test_a_second_run_of_the_same_request_is_other_work(live, tmp_path):
         call(node, "POST", "/api/tasks", {"id": "daily", "description": "report"}, "kim")
         do_task(node, "daily", "kim", day)
         start(node, "daily", "daily")
-        [question] = poll(lambda: [it for it in call(node, "GET", "/api/approvals") if it.get("execution_id") == "daily"], 10, "it asks")
-        call(node, "POST", "/api/executions/daily/steps/ask/answer", {"approved": True, "question_digest": question["question_digest"]})
+        [asking] = poll(lambda: [it for it in call(node, "GET", "/api/approvals") if it.get("execution_id") == "daily"], 10, "it asks")
+        call(node, "POST", "/api/executions/daily/steps/ask/answer", {"approved": True, "question_digest": asking["approvals"][0]["question_digest"]})
         call(node, "GET", "/api/executions/daily?wait_ms=8000")
         files.append(export(live, tmp_path / day, "--only", "task/daily", "--only", "execution/daily"))
         for path in "/api/tasks?id=daily", "/api/executions/daily":

@@ -104,7 +104,8 @@ exempt(REQUEST, "a value with its writer", "a key", "values that one search with
 exempt = Section("Waits for other nodes").exempt
 exempt(REQUEST, "a `Hypha-Clock`")
 exempt(EVICTION, "decisions cached for repeated requests")
-exempt("Each client has its own, in its own process.", "writes with one copy that a client keeps to send again")
+exempt("Each client has its own, in its own process.",
+       "writes with [one copy](retries.md#writes-with-one-copy) that a client keeps to send again")
 exempt(PEERS, "the log, while it keeps writes that wait for copies")
 
 exempt = Section("Soorma: events").exempt

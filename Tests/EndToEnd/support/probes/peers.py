@@ -10,7 +10,8 @@ from support.readers import EventStream
 from support.retention import publish_until_refused
 
 probe = Section("Waits for other nodes")
-probe.unreachable("It is a limit of the clients, and not of a node.", "writes with one copy that a client keeps to send again")
+probe.unreachable("It is a limit of the clients, and not of a node.",
+                  "writes with [one copy](retries.md#writes-with-one-copy) that a client keeps to send again")
 
 
 @probe("requests that wait for their `Hypha-Clock`", flags=("--clock-wait", "60s"))
