@@ -87,6 +87,7 @@ struct KeyChanges: JSONRecord {
     var name = ConversationName()
     var set: [Entry] = [], delete: [Name] = []
 
+    static let requestSchemaName: String? = "ConversationChanges"
     static let fields: [JSONField<Self>] = [
         .inline(\.name), .field("set", \.set, .list(of: .record, count: 0...100), "The keys to set."),
         .field("delete", \.delete, .list(of: .key, count: 0...800), "The keys to delete afterwards, if they exist."),
