@@ -91,7 +91,7 @@ enum Walls {
     }
 }
 
-/// What a file in `Sources/Node` declares and names. It relies on the indentation that the formatter enforces.
+/// The declarations and type names in one file. Parsing relies on the indentation that the formatter enforces.
 private struct Outline {
     /// From `Sources/Node`.
     let path: String

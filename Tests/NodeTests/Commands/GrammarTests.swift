@@ -64,7 +64,7 @@ struct GrammarTests {
         }
     }
 
-    @Test("A mistake is refused with what was probably meant")
+    @Test("A usage error suggests the likely correction")
     func mistakes() {
         #expect(outcome(words("workflow show")).hasPrefix("NAME is missing"))
         #expect(outcome(words("tasks list --limt 1")).hasSuffix("did you mean --limit?"))

@@ -6,7 +6,7 @@ import JSON
 /// Nodes store it in the event's field `readers`. So the event keeps its readers after its work has left the memory, and
 /// a delivery looks up no document of that work.
 package struct EventReaders: Equatable, JSONRecord {
-    /// The agents that may claim a task which is reserved for nobody.
+    /// The agents that may claim an unassigned task.
     package struct Candidates: Equatable, JSONRecord {
         private var skills: [Name] = []
         /// The patterns of the agents to which its poster may give work.

@@ -316,7 +316,7 @@ package struct Sessions: Sendable {
         let wantsMixed = filters.contains {
             $0.kind == .bus && EventReaders.mixedPatterns.contains(where: ($0.address ?? .everything).overlaps)
         }
-        // Such events cannot go to single sessions of a shared channel, because they would overtake its backlog.
+        // Each such caller gets its own channel, because an event sent to one session would overtake the backlog.
         if wantsMixed, let grants = session.caller.grants {
             (subscription.grants, subscription.names) = (grants, session.caller.ownNames)
         }

@@ -153,7 +153,7 @@ extension Subjects {
             let reviewers = ChatReview.reviewers(in: data)
             removeClients(from: &route) { caller($0).grants?.allowsActing(asAnyOf: reviewers) == false }
         case .namedReaders:
-            // The payload does not name them, so only a client that stands for every reader gets it.
+            // The payload lacks the list of readers, so a client needs `act agent >`.
             removeClients(from: &route) { caller($0).grants?.allows(.act, .agent, all: .everything) == false }
         }
     }

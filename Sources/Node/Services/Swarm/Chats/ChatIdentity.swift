@@ -97,7 +97,7 @@ package struct ChatIdentity: Equatable, Sendable {
 
     package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool { membership(of: agent, tx) != nil }
 
-    /// Like `hasMember`, for the engine's check of an event's readers. An unreadable record admits nobody.
+    /// Like `hasMember`, but needs no transaction. Returns false if the agent's record is unreadable.
     func lists(_ agent: Name, in documents: DocumentMap) -> Bool {
         func value<Value>(_ field: Stored<Value>, of key: Name) -> Value? {
             documents.field(field.name, of: field.kind.name(key)).flatMap { try? field.value(in: [$0]) }
