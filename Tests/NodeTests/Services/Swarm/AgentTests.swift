@@ -83,6 +83,29 @@ struct AgentTests {
         #expect(chosen == beat.text.dropLast() + #","waiting_messages":0}"#)
     }
 
+    @Test("Heartbeats that the coordinator has missed in a partition are not recorded as ended", arguments: [0, 1])
+    mutating func missedHeartbeats(at node: Int) {
+        func isBeating(_ world: inout NodeWorld, at i: Int) -> Bool {
+            var value: [UInt8]?
+            world.tamper(i) { value = $0.engine.documents.value(of: "beating", in: "agent/a") }
+            return value != nil
+        }
+        world.link(0, 1)
+        _ = register(node, "a")
+        #expect(world.send(node, .post("/api/agents/a/heartbeat"), by: "a").status == 200)
+        world.deliver()
+        world.unlink(0, 1)
+        world.pass(milliseconds: 200_000)
+        #expect(world.send(node, .post("/api/agents/a/heartbeat"), by: "a").status == 200)
+        world.pass(milliseconds: 200_000)
+        for _ in 0..<3 { world.tick(1 - node, afterMs: 10_000) }
+        world.link(0, 1)
+        world.run(milliseconds: 5_000)
+        #expect(isBeating(&world, at: 0) && isBeating(&world, at: 1))
+        world.run(milliseconds: 200_000)
+        #expect(!isBeating(&world, at: 0) && !isBeating(&world, at: 1))
+    }
+
     @Test("PATCH follows RFC 7396 for each field, and a removal alone also counts as a change")
     mutating func patching() {
         _ = register(0, "a", Self.alpha)

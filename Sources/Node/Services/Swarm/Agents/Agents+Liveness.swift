@@ -21,12 +21,13 @@ extension Agents {
         return try write(changes, by: caller, &tx)
     }
 
-    /// Writes the last heartbeat of an agent once it has timed out, and removes `PresenceField.beating`.
-    static func endHeartbeats(of agent: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+    /// Keeps `PresenceField.beating` set exactly while an agent's heartbeats last.
+    static func followHeartbeats(of agent: Name, _ tx: inout Transaction) -> NextCheck {
         let (name, beating) = (DocumentKind.agent.name(agent), AgentField.beating.name())
-        guard let (written, value) = tx.documents.write(to: beating, of: name), value != nil,
+        guard let (written, value) = tx.documents.write(to: beating, of: name),
             let record = tx.agents.presence(of: agent)
         else { return .onChange }
+        guard value != nil else { return record.hasConnected ? .onChange : resumeHeartbeats(of: agent, &tx) }
         let endMs = record.aliveMs + PresenceRecord.heartbeatTimeoutMs
         guard tx.nowMs > endMs else { return NextCheck(atMs: endMs + 1, isLive: false) }
         let later = NextCheck(atMs: tx.nowMs + PresenceRecord.heartbeatTimeoutMs / 4, isLive: false)
@@ -35,6 +36,17 @@ extension Agents {
         let last = DocumentMap.Change.set(
             field: AgentField.heartbeat.name(), value: JSONValue.number(Int(lastMs)).encoded())
         return (try? tx.put(name, [last, .expire(field: beating, written: written)])) == nil ? later : .onChange
+    }
+
+    /// Sets the field again if it was removed by a node that had missed the latest heartbeat, as in a partition.
+    private static func resumeHeartbeats(of agent: Name, _ tx: inout Transaction) -> NextCheck {
+        guard let view = AgentView(agent, tx), let lastMs = view.heartbeatMs, lastMs > view.number(.heartbeat) ?? .max,
+            tx.nowMs <= lastMs + PresenceRecord.heartbeatTimeoutMs
+        else { return .onChange }
+        let mark = DocumentMap.Change.set(
+            field: AgentField.beating.name(), value: JSONValue.number(Int(lastMs)).encoded())
+        guard (try? tx.put(DocumentKind.agent.name(agent), [mark])) == nil else { return .onChange }
+        return NextCheck(atMs: tx.nowMs + PresenceRecord.heartbeatTimeoutMs / 4, isLive: false)
     }
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.

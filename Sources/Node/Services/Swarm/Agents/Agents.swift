@@ -33,7 +33,7 @@ package struct Agents: Service, ~Copyable {
         Reconciler<Self>(
             queue: { $1(&$0.reputations) },
             decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } }),
-        Reconciler(queue: { $1(&$0.beating) }, decide: { _, agent, _, tx in try endHeartbeats(of: agent, &tx) }),
+        Reconciler(queue: { $1(&$0.beating) }, decide: { _, agent, _, tx in followHeartbeats(of: agent, &tx) }),
     ]
 
     private var reputations = ReconcileQueue(.reputation)
