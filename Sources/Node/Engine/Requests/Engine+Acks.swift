@@ -100,7 +100,7 @@ extension Engine {
 
     private var goalOfPeer: AckWaits.Goal {
         mutating get {
-            let needed = min(2, cluster.membership.aliveCount, currentTally().sizes.members)
+            let needed = min(acks.arePeersStalled ? 1 : 2, cluster.membership.aliveCount, currentTally().sizes.members)
             return AckWaits.Goal(level: .peer, countsDisks: false, needed: max(1, needed))
         }
     }
@@ -232,13 +232,15 @@ extension Engine {
         // Count the copies again after a peer's report, and also after a membership change: the copy on a new member
         // may start to count once that member becomes a voter.
         let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
-        if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version) {
+        let changes = cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version
+        if acks.hasChanged(changes) || acks.arePeersStalled {
             let tally = currentTally()
             var reached = acks.takeReached(by: tally, in: cluster.replication) {
                 blobs.holders($0, me: settings.replica) ?? []
             }
             // A write that has begun with a peer in sight waits on while that peer is only suspected.
-            if !acks.isEmpty, !isLeaving, min(cluster.membership.presentCount, tally.sizes.members) < 2 {
+            let isAlone = acks.arePeersStalled || min(cluster.membership.presentCount, tally.sizes.members) < 2
+            if !acks.isEmpty, !isLeaving, isAlone {
                 let alone = acks.takeWaitersForPeer {
                     blobs.holders($0, me: settings.replica)?.contains(settings.replica) == true
                 }

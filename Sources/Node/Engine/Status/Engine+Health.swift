@@ -191,6 +191,7 @@ extension Engine {
         vetoRemovals(&reaction)
         lag.check(cluster, settings.profile, isLagging: pace.isLagging, now: reaction.now)
         diskWatch.check(writingSince: wal?.hasCapacity == true ? wal?.flight?.since : nil, now: reaction.now)
+        acks.arePeersStalled = cluster.hasOnlyStalledPeers(limitMs: settings.ackTimeoutMs / 2, now: reaction.now)
         advanceAdmission(&reaction)
         let (me, problem) = (cluster.membership.me, serviceProblem)
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would

@@ -72,7 +72,7 @@ struct PeerWaits: Sendable {
 
 extension Engine {
     private var hasLivePeer: Bool {
-        cluster.membership.members.contains { $0.state == .alive && $0.replica != replica }
+        !acks.arePeersStalled && cluster.membership.members.contains { $0.state == .alive && $0.replica != replica }
     }
 
     /// See `ClusterState.isStored`.
@@ -126,7 +126,7 @@ extension Engine {
     mutating func countAwaitedCopies() {
         let applied = peerWaits[.majority].awaited.isEmpty ? 0 : cluster.log.end
         let changes = cluster.replication.reportCount &+ UInt64(applied + cluster.memberChanges)
-        guard exchange(&peerWaits.counted, with: changes) != changes else { return }
+        guard exchange(&peerWaits.counted, with: changes) != changes || acks.arePeersStalled else { return }
         for quorum in Quorum.allCases {
             var lagging: Set<ReplicaID> = []
             for (stamp, var write) in peerWaits[quorum].awaited.sorted(by: { $0.key < $1.key })
