@@ -31,7 +31,7 @@ package struct ErasureSearch<Criteria: ErasureCriteria>: Sendable {
 
     private static var eventsPerPage: Int { 1_000 }
 
-    package private(set) var criteria: Criteria
+    package internal(set) var criteria: Criteria
     /// Set while a page of the archive is awaited.
     package private(set) var ticket: Int?
     private let scope: Scope

@@ -14,8 +14,8 @@ package protocol ErasedValues: ErasureCriteria {
     /// Each stamp is that of the record's write.
     init(_ deletions: [(record: Record, stamp: HybridTimestamp)])
 
-    /// Called when a search is complete.
-    func finish(_ tx: inout Transaction) throws(NodeError)
+    /// Publishes what takes the place of the events that were just erased. It follows their deletion in one commit.
+    mutating func replaceErased(_ tx: inout Transaction) throws(NodeError)
 }
 
 extension ErasedValues {
@@ -103,12 +103,13 @@ package struct ValueErasures<Values: ErasedValues>: Service, ~Copyable {
         do throws(NodeError) {
             if search == nil { search = beginSearch(tx) }
             if var running = exchange(&search, with: nil) {
-                guard running.advance(&tx) else {
+                let isComplete = running.advance(&tx)
+                try running.criteria.replaceErased(&tx)
+                guard isComplete else {
                     (search, wake) = (running, running.ticket == nil ? tx.now.advanced(milliseconds: 1) : nil)
                     return
                 }
                 mark = nextMark
-                try running.criteria.finish(&tx)
             }
             tx.meter.beginUnit()
             try settle(&tx)

@@ -122,12 +122,12 @@ package struct DeletedValues: ErasedValues {
 
     /// Publishes the reports and the surviving writes again without the deleted values, so that the other conflicts stay
     /// known, and a key's last change shows its value.
-    package func finish(_ tx: inout Transaction) throws(NodeError) {
-        for (event, source, data) in reports {
+    package mutating func replaceErased(_ tx: inout Transaction) throws(NodeError) {
+        for (event, source, data) in exchange(&reports, with: []) {
             tx.meter.beginUnit()
             try tx.publish(topic: SystemTopic.cluster, Self.healed, source: source, id: Self.successor(of: event), data)
         }
-        for (key, written, event) in survivors where key.stamp(tx) == written {
+        for (key, written, event) in exchange(&survivors, with: []) where key.stamp(tx) == written {
             tx.meter.beginUnit()
             guard let entry = try key.entry(tx) else { continue }
             try ContextChange(.set, key, from: .erased, to: entry.value, by: entry.agent)

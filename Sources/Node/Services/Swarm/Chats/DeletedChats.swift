@@ -92,5 +92,5 @@ package struct DeletedChats: ErasedValues {
         return generation == ChatGenerations.unknown || creations.contains { $0.value == packed }
     }
 
-    package func finish(_ tx: inout Transaction) {}
+    package func replaceErased(_ tx: inout Transaction) {}
 }
