@@ -14,6 +14,7 @@ package struct Conversations: Service, ~Copyable {
     private static let tag = Tag("Conversations")
     private static let path = "/api/conversations/{id}", keyPath = "/api/conversations/{id}/{key}"
     private static let foreign = "The caller may not use this conversation."
+    private static let unknownTask = "The task in `for_task` is unknown."
 
     private static let listKeys = route(.get, "{namespace}"), deleteKeys = route(.delete, "{namespace}")
     private static let readKey = route(.get, "{namespace}/{key}"), setKey = route(.put, "{namespace}/{key}")
@@ -21,19 +22,21 @@ package struct Conversations: Service, ~Copyable {
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/conversations", "List the caller's conversations", about: "In no useful order.", tag: tag,
-            needs: [], statuses: [200: "Their ids.", 403: foreign, 404: "The task in `for_task` is unknown."]
+            needs: [], statuses: [200: "Their ids.", 403: foreign, 404: unknownTask]
         ) { (_, query: ConversationList, tx) in try query.respond(&tx) },
         Route(
             .get, path, "List the keys and values of a conversation",
             about: "Each key is shown with its full name in shared context. An unknown conversation is empty.",
             tag: tag,
-            needs: [], traits: .list, statuses: [403: foreign]
+            needs: [], traits: .list, statuses: [403: foreign, 404: unknownTask]
         ) { (_, query: KeyQuery, tx) in
             try respond(query.name, to: .read, &tx) { try run(listKeys, query.parameters(in: $0.keys), &$1) }
         }.responding(like: listKeys.operation),
         Route(
             .patch, path, "Set and delete keys of a conversation atomically", tag: tag, needs: [],
-            statuses: [204: "The keys are written.", 403: foreign, 507: "The limit of keys is reached."],
+            statuses: [
+                204: "The keys are written.", 403: foreign, 404: unknownTask, 507: "The limit of keys is reached.",
+            ],
             audit: .byHandler(["context.deleted"])
         ) { (_, change: KeyChanges, tx) in
             try respond(change.name, to: .write, &tx) { conversation, tx -> Response<NoContent> in
@@ -43,7 +46,7 @@ package struct Conversations: Service, ~Copyable {
         }.with { $0.maximumBodyBytes = 4 << 20 }.example(#"{"set":[{"key":"title","value":"Refund"}]}"#),
         Route(
             .delete, path, "Delete a conversation", about: "Its tasks and executions stay.", tag: tag, needs: [],
-            statuses: [403: foreign], audit: .byHandler(["context.deleted"])
+            statuses: [403: foreign, 404: unknownTask], audit: .byHandler(["context.deleted"])
         ) { (_, name: ConversationName, tx) in
             try respond(name, to: .write, &tx) { conversation, tx -> Response<JSONValue> in
                 var parameters = conversation.keys.parameters
@@ -53,14 +56,15 @@ package struct Conversations: Service, ~Copyable {
         }.responding(like: deleteKeys.operation),
         Route(
             .get, keyPath, "Read a key of a conversation", tag: tag, needs: [],
-            statuses: [403: foreign, 404: "The key does not exist."]
+            statuses: [403: foreign, 404: "The key does not exist, or the task in `for_task`."]
         ) { (_, key: KeyName, tx) in
             try respond(key.name, to: .read, &tx) { try run(readKey, key.parameters(in: $0.keys), &$1) }
         }.responding(like: readKey.operation),
         Route(
             .put, keyPath, "Set a key of a conversation",
             about: "A condition works as for any key of shared context.", tag: tag, needs: [],
-            statuses: [403: foreign, 412: "The key does not meet the condition."], audit: .exempt(.content),
+            statuses: [403: foreign, 404: unknownTask, 412: "The key does not meet the condition."],
+            audit: .exempt(.content),
             coordinated: Coordination { (_, write: KeyWrite, tx) in
                 // The handler reports a refusal, after it has waited for a claim that a peer may have granted.
                 guard let conversation = try? Conversation(write.key.name, to: .write, &tx) else { return nil }
