@@ -91,7 +91,7 @@ let features: [Target] = [
     adapter("Aethermind", uses: ["Agents", "Work", "Spending"]),
     adapter("Soorma", "Soorma/Shared", uses: ["Access"]),
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
-    adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
+    adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues", "Work"]),
     adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
     adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search", "Models"]),
     adapter("SoormaPlans", "Soorma/Plans", uses: ["Soorma", "Work"]),

@@ -61,6 +61,27 @@ def test_others_read_neither_the_input_nor_the_result_of_a_task(shared):
     poll(lambda: shared.operator.ok("GET", f"/api/groups/soorma%2F{colleague.name}%2Faction-requests")["open"] <= 1, 10, "it is skipped")
 
 
+@pytest.mark.parametrize("lost", ["request", "execution"])
+def test_others_do_not_read_a_response_whose_request_is_gone(shared, lost):
+    ann, eve, clerk = shared.agent(secret()), shared.agent(secret()), worker(shared)
+    run, card, result = secret(), secret(), secret()
+    step = {"id": "a", "event": "pay", "agent_id": clerk.name, "input": card}
+    ann.ok("POST", "/api/executions?wait_ms=0", {"id": run, "steps": [step]})
+    [request] = poll(lambda: requests_with(shared, card), 10, "the request")
+    shared.operator.ok("DELETE", f"/api/events/{request['id']}")
+    if lost == "execution":
+        ann.ok("POST", f"/api/executions/{run}/cancel", {})
+        ann.ok("GET", f"/api/executions/{run}?wait_ms=9000")
+        ann.ok("DELETE", f"/api/executions/{run}")
+    poll(lambda: not requests_with(shared, card), 10, "the request is gone")
+    response = event("action-results", {"result": result}, clerk.name, type="pay.done", correlation_id=request["correlation_id"])
+    clerk.ok("POST", "/v1/events/publish", {"event": response})
+    poll(lambda: result in str(shared.operator.events("action-results")), 10, "the response is stored")
+    assert result not in str(eve.events("action-results"))
+    if lost == "request":
+        assert result in json.dumps(ann.ok("GET", f"/api/executions/{run}?wait_ms=9000"))
+
+
 def test_a_step_reaches_the_process_of_a_worker_that_it_names(shared):
     clerk, mark = worker(shared), secret()
     process = f"{clerk.name}-0123abcd"

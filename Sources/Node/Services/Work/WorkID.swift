@@ -35,7 +35,7 @@ extension WorkID {
 
 extension Name {
     /// Whether a task's id is that of a step, `<execution>:<part>`. The id of a posted task has no colon.
-    var isStep: Bool { text.utf8.contains(UInt8(ascii: ":")) }
+    package var isStep: Bool { text.utf8.contains(UInt8(ascii: ":")) }
 
     /// Nil unless `isStep`.
     var executionAndPart: (execution: Name, part: String)? {

@@ -36,9 +36,10 @@ struct Envelope: JSONRecord {
 
     /// Parses a `Body`. Returns the bus event and the client's id for it, if any.
     ///
-    /// - Parameter readers: Those of the request with a correlation id. Its response gets the same.
+    /// - Parameter readers: Those of a response; nil if it is public.
     static func read(
-        _ bytes: RawSpan, _ scope: TenantScope, readers: (Name) -> EventReaders? = { _ in nil }, newID: () -> UUID
+        _ bytes: RawSpan, _ scope: TenantScope, readers: (JSONValue) -> EventReaders? = { _ in nil },
+        newID: () -> UUID
     ) throws(NodeError) -> (event: [UInt8], id: Name?) {
         guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
@@ -68,7 +69,7 @@ struct Envelope: JSONRecord {
             }
         }
         if case let event = JSONValue.object(fields), event["topic"]?.string == SoormaTopic.actionResults.rawValue,
-            let found = event["correlation_id"]?.string.flatMap({ readers(Name($0)) })
+            let found = readers(event)
         {
             fields.append(("readers", found.json))
         }

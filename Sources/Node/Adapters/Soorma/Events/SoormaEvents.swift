@@ -5,6 +5,7 @@ import JSON
 import Queues
 import ServiceKit
 import Soorma
+import Work
 
 /// Soorma's event service (docs/compatibility/soorma.md): publishing, and streams on which the clients of one agent
 /// name share events.
@@ -86,14 +87,18 @@ package struct SoormaEvents: Service, ~Copyable {
     mutating func publish(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Published {
         let scope = try TenantScope(tx)
         let newID = tx.newID()
-        let (event, given) = try Envelope.read(body, scope, readers: { Self.readers(ofRequest: $0, tx) }) { newID }
+        let (event, given) = try Envelope.read(body, scope, readers: { Self.readers(ofResponse: $0, tx) }) { newID }
         let (status, stored) = try tx.posting.post(event.span.bytes)
         counters.published += 1
         return Published(id: given ?? Name(EventView(stored.span.bytes)?.id.text ?? ""), isNew: status == 201)
     }
 
-    /// The oldest request decides, because any client can reuse a correlation id.
-    private static func readers(ofRequest correlation: Name, _ tx: borrowing Transaction) -> EventReaders? {
+    /// A response has the readers of its request. The oldest one decides, because any client can reuse a correlation id.
+    ///
+    /// A step's request may have left the memory, or have been deleted with its execution. Only the responder and the
+    /// owners of that execution then read the response.
+    private static func readers(ofResponse event: JSONValue, _ tx: borrowing Transaction) -> EventReaders? {
+        guard let correlation = event["correlation_id"]?.string.map({ Name($0) }) else { return nil }
         let id = correlation.canonical
         for position in tx.events.index.candidates(trace: id.span.bytes, most: Attribution.maximumRelated).reversed() {
             let request = tx.events.read(at: position, for: .node) { json -> EventReaders?? in
@@ -104,7 +109,10 @@ package struct SoormaEvents: Service, ~Copyable {
             }
             if let request { return request }
         }
-        return nil
+        let owners = tx.owners(ofStep: correlation)
+        let looksLikeStep = correlation.isStep && event["type"]?.string?.hasSuffix(".done") == true
+        guard owners != nil || looksLikeStep else { return nil }
+        return EventReaders((owners ?? []) + [Name(event["source"]?.plain ?? "")])
     }
 
     mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {

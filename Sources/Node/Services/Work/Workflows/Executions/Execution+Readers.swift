@@ -85,3 +85,11 @@ extension Workflows {
         )
     }
 }
+
+extension Transaction {
+    /// The owners of the execution that has a step with this id or correlation id; nil if none is retained.
+    package func owners(ofStep id: Name) -> [Name]? {
+        guard let execution = id.executionAndPart?.execution else { return nil }
+        return reading(Workflows.self) { $0.index.all[execution]?.owners }
+    }
+}
