@@ -172,6 +172,7 @@ package struct Engine: ~Copyable, Sendable {
         }
         precondition(dryRun == nil, "a dry run of \(dryRun?.bytes ?? 0) bytes has outlived its request")
         precondition(!cluster.hasWrittenInRequest, "a request that wrote before position \(end) is still open")
+        precondition(clusterEffects.isEmpty, "\(clusterEffects.count) effects of the cluster have outlived their input")
         currentRequest.checkInvariants()
         cluster.checkInvariants()
         acks.tally?.checkInvariants(cluster, settings.hosts)
@@ -253,6 +254,8 @@ package struct Engine: ~Copyable, Sendable {
         advancePartitions(&reaction)
         if settings.isDurable, history.archive != nil { advanceArchive(&reaction) }
         if !admission.isComplete { announceStatus(&reaction) }
+        // The services learn in this input of links that were closed during it.
+        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         if cluster.log.overdueBlock != nil, evictableBlock != nil { note(.evictionDue) }
         if wasReadable != allows(.read) {
             wasReadable.toggle()
@@ -339,8 +342,38 @@ package struct Engine: ~Copyable, Sendable {
 
     // MARK: - Cluster
 
-    /// Handles or forwards the effects of the cluster layer. `bytes` is the data of the current input.
-    mutating func flushCluster(_ bytes: RawSpan, _ reaction: inout Reaction) {
+    /// Carries out the cluster layer's effects up to the first that concerns a part. That one and all later ones wait for
+    /// `flushCluster`, so a part that sends or writes is never re-entered.
+    @inline(__always) mutating func forward(_ reaction: inout Reaction) {
+        var count = 0
+        while count < clusterEffects.count, carryOut(clusterEffects[count], &reaction) { count += 1 }
+        if count > 0 { clusterEffects.removeFirst(count) }
+    }
+
+    /// Returns false for an effect that concerns a part.
+    private mutating func carryOut(_ effect: Cluster.Effect, _ reaction: inout Reaction) -> Bool {
+        switch effect {
+        case .datagram(let to, let range): reaction.effects.append(.datagram(to: to, range))
+        case .dial(let address): reaction.effects.append(.dial(address))
+        case .resolveSeeds: reaction.effects.append(.resolveSeeds)
+        case .write(let link, let range): reaction.effects.append(.write(link, range))
+        case .hangUp(let link, let flush): reaction.effects.append(.hangUp(link, flush: flush))
+        case .keys(let secrets):
+            settings.secrets = secrets
+            store.recordSeal?.use(secrets)
+            reaction.effects.append(.keys(secrets))
+            notifications.occurrences.append(.keysChanged)
+        case .version(let version): storeVersion(version, &reaction)
+        case .wake(let at): wakes.cluster = at
+        case .log(let severity, let text): reaction.effects.append(.log(severity, text))
+        case .clockCorrected: notifications.occurrences.append(.clockCorrected)
+        default: return false
+        }
+        return true
+    }
+
+    /// Handles all effects of the cluster layer, in order. `bytes` is the data of the current input. No part may call this.
+    private mutating func flushCluster(_ bytes: RawSpan, _ reaction: inout Reaction) {
         while !clusterEffects.isEmpty {
             // Alternates between two buffers to avoid allocations.
             var list = spareEffects
@@ -353,19 +386,8 @@ package struct Engine: ~Copyable, Sendable {
             var found: (id: ClusterID, address: Address)?
             for effect in list {
                 switch effect {
-                case .datagram(let to, let range): reaction.effects.append(.datagram(to: to, range))
-                case .dial(let address): reaction.effects.append(.dial(address))
-                case .resolveSeeds: reaction.effects.append(.resolveSeeds)
-                case .write(let link, let range): reaction.effects.append(.write(link, range))
-                case .hangUp(let link, let flush): reaction.effects.append(.hangUp(link, flush: flush))
-                case .keys(let secrets):
-                    settings.secrets = secrets
-                    store.recordSeal?.use(secrets)
-                    reaction.effects.append(.keys(secrets))
-                    notifications.occurrences.append(.keysChanged)
-                case .version(let version): storeVersion(version, &reaction)
-                case .wake(let at): wakes.cluster = at
-                case .log(let severity, let text): reaction.effects.append(.log(severity, text))
+                case .datagram, .dial, .resolveSeeds, .write, .hangUp, .keys, .version, .wake, .log, .clockCorrected:
+                    _ = carryOut(effect, &reaction)
                 case .left:
                     releaseAcks(.leaving, &reaction)
                     reaction.effects.append(.left)
@@ -382,7 +404,6 @@ package struct Engine: ~Copyable, Sendable {
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)
                 case .compare(let link): compareState(with: link, &reaction)
                 case .forked(let log): noteFork(of: log, &reaction)
-                case .clockCorrected: notifications.occurrences.append(.clockCorrected)
                 case .resumed:
                     beginLog(&reaction)
                     awakeSince = reaction.now
@@ -445,7 +466,7 @@ package struct Engine: ~Copyable, Sendable {
         // Record the entry before the next write can evict it.
         noteEntries()
         trimIndex()
-        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
+        forward(&reaction)
         return position
     }
 
@@ -567,7 +588,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Sends the request's entries to the peers.
     package mutating func endRequest(_ reaction: inout Reaction) {
         cluster.endRequest(now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
+        forward(&reaction)
     }
 
     /// Starts a burst: requests whose entries and confirmation requests are sent to the peers together, at `endBurst`.

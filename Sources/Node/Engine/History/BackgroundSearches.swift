@@ -59,7 +59,7 @@ extension Engine {
         history.searches.lastTicket += 1
         history.searches.queued.append((history.searches.lastTicket, query))
         startQueuedSearches(&reaction)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         return history.searches.lastTicket
     }
 

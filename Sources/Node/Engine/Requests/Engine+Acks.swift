@@ -214,7 +214,7 @@ extension Engine {
                 deadline: deadline, position: position, commit: store.barrier.nextCommit, blobs: ticket))
         cluster.requestConfirmation(
             for: entries, durableOnly: goal.countsDisks, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
+        forward(&reaction)
     }
 
     private mutating func requestBlobCopies(for goal: AckWaits.Goal, now: Instant) -> (Instant, BlobTicket?) {

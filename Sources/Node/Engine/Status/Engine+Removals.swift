@@ -45,7 +45,7 @@ extension Engine {
         try checkWritable()
         if force, !majority.isHere, let successor = runningSuccessor(named: name) {
             cluster.giveUpPredecessors(of: successor, into: &clusterEffects, &reaction.bytes)
-            flushCluster(RawSpan(), &reaction)
+            forward(&reaction)
             reaction.log(.warning, "an operator has given up the earlier disk of \(successor.name)")
             return successor.name
         }

@@ -192,7 +192,7 @@ extension Engine {
         let address = cluster.mesh.peer(on: link).flatMap { cluster.membership.member($0)?.gossip }
         close(link, &reaction)
         cluster.call(address.map { [$0] } ?? [], now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Whether this node's roster can show that no member has an entry. A joining node, such as a restored one, learns

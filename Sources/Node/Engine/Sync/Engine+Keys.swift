@@ -13,7 +13,7 @@ extension Engine {
         let isNew = isFounding || joining.isProvisional && cluster.log.everKnown.entries.isEmpty
         cluster.createKeyset(
             hasNewAuthority: isNew && settings.isDurable, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Adds a key made of these random bytes, and returns it. The old keys stay valid.
@@ -25,7 +25,7 @@ extension Engine {
         }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, .routine, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         return key
     }
 
@@ -75,7 +75,7 @@ extension Engine {
             to: key, .revoking(evicted: evicted, keptTokens: tokens), now: reaction.now, into: &clusterEffects,
             &reaction.bytes)
         if hasMajority { cluster.confirmDrops() }
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         return key
     }
 
@@ -106,13 +106,13 @@ extension Engine {
     /// Applies a change of the cluster keys from which a tenant's keys are derived.
     package mutating func follow(_ ring: KeyRing, _ reaction: inout Reaction) {
         cluster.follow(ring, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Sets whether peers without a key are accepted.
     package mutating func setKeyOptional(_ isOptional: Bool, _ reaction: inout Reaction) {
         cluster.setKeyOptional(isOptional, into: &clusterEffects)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Drops a key. Throws 409 if it is the only key of this node or of a peer.
@@ -132,7 +132,7 @@ extension Engine {
         }
         createKeysetIfNeeded(&reaction)
         cluster.drop(id, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     package func listKeys() throws(NodeError) -> [KeyStatus] {

@@ -140,7 +140,7 @@ extension Engine {
             "the state is merged; \(done.documents.dropped) fields and \(done.signals.dropped) signal operations had been "
                 + "deleted elsewhere")
         cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         applyNewEntries(&reaction)
     }
 

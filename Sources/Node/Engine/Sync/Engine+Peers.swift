@@ -79,7 +79,7 @@ extension Engine {
     mutating func broadcast(_ type: Frame.FrameType, _ body: [UInt8], _ reaction: inout Reaction) {
         cluster.pushBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         cluster.broadcast(type, body, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Sends a frame to a peer. Returns false if there is no link to it.
@@ -89,7 +89,7 @@ extension Engine {
     ) -> Bool {
         cluster.pushBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         let isSent = cluster.send(type, to: peer, into: &clusterEffects, &reaction.bytes, body)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         return isSent
     }
 

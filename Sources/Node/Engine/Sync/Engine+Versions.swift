@@ -41,7 +41,7 @@ extension Engine {
 
     package mutating func adopt(_ version: ClusterVersion, _ reaction: inout Reaction) {
         cluster.adopt(version, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
     }
 
     /// Puts a new version on the disk ahead of all data in its formats.

@@ -105,7 +105,7 @@ extension Engine {
         peerWaits[quorum].awaited[stamp] = write
         cluster.requestConfirmation(
             for: entries, durableOnly: false, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
+        forward(&reaction)
         return false
     }
 
