@@ -252,7 +252,7 @@ extension Cluster {
     var isDegraded: Bool {
         if formerMember != nil || hasCongestedLink { return true }
         return nodes.contains { node in
-            node.core?.engine.mode != .active || now < node.disk?.slowUntil ?? 0
+            node.core?.engine.kernel.mode != .active || now < node.disk?.slowUntil ?? 0
                 || nodes.contains { network.isImpaired(node.index, $0.index) }
         }
     }

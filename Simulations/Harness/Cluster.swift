@@ -264,8 +264,8 @@ final class Cluster {
         if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { received(Int(id.rawValue) - 1, node) }
         var effects = Effects()
         swap(&effects, &spare)
-        let work = node.core!.engine.meter.total
-        let wasVoter = node.core!.engine.admission == .voter
+        let work = node.core!.engine.kernel.meter.total
+        let wasVoter = node.core!.engine.kernel.admission == .voter
         if input.joinsBatch {
             if node.core?.hasOpenBatch == true { statistics.add(.batchedInputs) }
             var input = input
@@ -277,11 +277,11 @@ final class Cluster {
             node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
             node.core!.checkInvariants()
         }
-        let steps = node.core!.engine.meter.total - work
+        let steps = node.core!.engine.kernel.meter.total - work
         if steps > Meter.stepsPerInput {
             fail("no input exceeds the work limit", "n\(node.index): \(input.summary) took \(steps) steps")
         }
-        let replica = node.core!.engine.replica
+        let replica = node.core!.engine.kernel.replica
         noticeLog(node)
         noticeSnapshots(node)
         for effect in effects.list { carryOut(effect, effects.bytes, node) }
@@ -290,10 +290,12 @@ final class Cluster {
         guard node.core != nil else { return }
         if replica != node.replica { rename(node, as: replica) }
         // A voter that takes a new id or joins another cluster may need the operator, who has left since its start.
-        if wasVoter, node.core?.engine.admission != .voter { summonOperator() }
+        if wasVoter, node.core?.engine.kernel.admission != .voter { summonOperator() }
         if !node.isMember { checkJoining(node) }
         node.noteID()
-        if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
+        if node.disk != nil, node.isMember, node.core?.engine.kernel.isSynced == true {
+            node.syncedContacts = node.contacts
+        }
         if node.disk != nil, node.core?.hasOpenBatch == false { inputTaken(input, node) }
         if replica == node.replica { reconnectSubscribers(at: node) }
     }

@@ -101,15 +101,17 @@ struct Pair: ~Copyable {
             next += 1
             if isAlone, number == 1 { continue }
             var effects = Effects()
-            let (node, before) = (nodes[number], nodes[number].core.engine.meter.total)
+            let (node, before) = (nodes[number], nodes[number].core.engine.kernel.meter.total)
             if input.joinsBatch {
                 node.core.add(input, bytes.span.bytes, now: now, into: &effects)
                 inputs.append((number, .backgroundWork, []))
             } else {
                 node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
             }
-            precondition(node.core.engine.meter.total - before <= Meter.stepsPerInput, "one input took too many steps")
-            precondition(node.core.engine.currentRequest.caller == .nobody, "a caller's rights outlast its input")
+            precondition(
+                node.core.engine.kernel.meter.total - before <= Meter.stepsPerInput, "one input took too many steps")
+            precondition(
+                node.core.engine.kernel.currentRequest.caller == .nobody, "a caller's rights outlast its input")
             for effect in effects.list {
                 switch effect {
                 case .reply(let id, let reply, let body):

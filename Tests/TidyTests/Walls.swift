@@ -22,13 +22,13 @@ enum Walls {
 
     // MARK: Who names the engine
 
-    private static let wiring = ["Engine/Engine.swift", "Engine/WakeTimes.swift"]
+    private static let wiring = ["Engine/Wiring/", "Engine/Transaction/"]
 
     /// Within its module, only the wiring and `Transaction` name `Engine`. `Rules.layers` covers the services.
     private static func engineNames(_ files: [Outline]) -> [Breach] {
         let offenders = files.filter { file in
-            guard file.path.hasPrefix("Engine/"), !file.path.hasPrefix("Engine/Transaction/") else { return false }
-            return !wiring.contains(file.path) && file.names.contains("Engine")
+            file.path.hasPrefix("Engine/") && !wiring.contains(where: file.path.hasPrefix)
+                && file.names.contains("Engine")
         }
         return Dictionary(grouping: offenders) { place(of: $0.path, in: orders[0]) ?? "" }.map { folder, files in
             Breach(
@@ -42,9 +42,9 @@ enum Walls {
     /// A file may name the types of its own place and of earlier ones. The longest matching path is its place.
     private static let orders: [[String]] = [
         [
-            "", "Quotas/", "Log/", "Requests/", "Subscriptions/", "Status/", "Archive/", "History/", "Rankings/",
-            "Live/",
-            "Signals/", "Blobs/", "Sync/", "Store/", "Transaction/", "WakeTimes.swift", "Engine.swift",
+            "", "Base/", "Log/", "Access/", "Settings/", "Disk/", "Archive/", "Kernel/", "Members/", "Subscriptions/",
+            "Rankings/", "Signals/", "Blobs/", "History/", "Quotas/", "Requests/", "Replays/", "Intake/", "Store/",
+            "Sync/", "Status/", "Transaction/", "Wiring/",
         ].map { "Engine/" + $0 },
         [
             "Accounts/", "", "Tasks/State/", "Tasks/Journal/", "Tasks/Output/", "Workflows/Definitions/",
@@ -99,7 +99,7 @@ private struct Outline {
     private(set) var types: [String] = []
     /// Those of top-level types and of extensions.
     private(set) var methods: [(type: String, name: String)] = []
-    /// The words with a capital initial that are no members of something else.
+    /// The words with a capital initial that are no members of something else, and no nested types of this file.
     private(set) var names: Set<String> = []
 
     private static let folder = "Sources/Node/"
@@ -109,6 +109,8 @@ private struct Outline {
         guard page.path.hasPrefix(Self.folder), page.path.hasSuffix(".swift") else { return nil }
         path = String(page.path.dropFirst(Self.folder.count))
         var current = ""
+        var nested: Set<String> = []
+        defer { names.subtract(nested) }
         for (_, line) in page.code {
             let (words, indentation) = (Self.words(in: line), line.utf8.prefix { $0 == UInt8(ascii: " ") }.count)
             guard !words.contains("import") else { continue }
@@ -116,6 +118,8 @@ private struct Outline {
             if indentation == 0, let at = words.dropLast().firstIndex(where: Self.declaring.contains) {
                 current = words[at + 1]
                 if words[at] != "extension", !words[0].hasSuffix("private") { types.append(current) }
+            } else if let at = words.dropLast().firstIndex(where: Self.declaring.contains) {
+                nested.insert(words[at + 1])
             } else if indentation == 0, words.contains("func") {
                 current = ""
             } else if indentation == 4, !current.isEmpty, let at = words.firstIndex(of: "func") {

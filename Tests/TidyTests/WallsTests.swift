@@ -3,32 +3,6 @@ import Testing
 /// The breaches that are older than their rules, each with the number of its items. Lower a number or delete a row, and
 /// never raise or add one.
 private let known: [String: Int] = [
-    "names Engine: Engine/": 1,
-    "names Engine: Engine/Archive/": 1,
-    "names Engine: Engine/Blobs/": 7,
-    "names Engine: Engine/History/": 7,
-    "names Engine: Engine/Log/": 8,
-    "names Engine: Engine/Quotas/": 3,
-    "names Engine: Engine/Rankings/": 1,
-    "names Engine: Engine/Requests/": 8,
-    "names Engine: Engine/Signals/": 1,
-    "names Engine: Engine/Status/": 7,
-    "names Engine: Engine/Store/": 9,
-    "names Engine: Engine/Subscriptions/": 5,
-    "names Engine: Engine/Sync/": 18,
-    "names later types: Engine/": 28,
-    "names later types: Engine/Archive/": 14,
-    "names later types: Engine/Blobs/": 4,
-    "names later types: Engine/History/": 5,
-    "names later types: Engine/Live/": 2,
-    "names later types: Engine/Log/": 10,
-    "names later types: Engine/Quotas/": 6,
-    "names later types: Engine/Rankings/": 2,
-    "names later types: Engine/Requests/": 8,
-    "names later types: Engine/Signals/": 3,
-    "names later types: Engine/Status/": 1,
-    "names later types: Engine/Subscriptions/": 10,
-    "names later types: Engine/Sync/": 5,
     "names later types: Services/Work/": 3,
     "names later types: Services/Work/Tasks/Assignment/": 3,
     "names later types: Services/Work/Tasks/Concurrency/": 1,
@@ -44,7 +18,6 @@ private let known: [String: Int] = [
     "names later types: Services/Work/Workflows/Schedules/": 2,
     "names later types: Services/Work/Workflows/Views/": 3,
     "names later types: Services/Work/Workflows/Waits/": 3,
-    "over 100 methods: Engine": 519,
     "over 100 methods: Execution": 110,
     "over 100 methods: Queues": 117,
     "over 100 methods: Tasks": 200,
@@ -74,7 +47,8 @@ func namingTheEngine() {
     #expect(breaches(["Engine/A.swift": "func f(_: Engine.Opening) {}"]) == ["names Engine: Engine/"])
     #expect(breaches(["Engine/Sync/A.swift": "/// As `Engine` does.\nstruct EngineView {}"]).isEmpty)
     #expect(
-        breaches(["Engine/Transaction/A.swift": "let a: Engine", "Engine/Engine.swift": "struct Engine {}"]).isEmpty)
+        breaches(["Engine/Transaction/A.swift": "let a: Engine", "Engine/Wiring/Engine.swift": "struct Engine {}"])
+            .isEmpty)
 }
 
 @Test("A folder names the types of earlier folders, and none of later ones")
@@ -84,6 +58,7 @@ func orderOfFolders() {
         breaches([log: "let a = Lease.none", sync: "package struct Lease {}"]) == ["names later types: Engine/Log/"])
     #expect(breaches([sync: "let a = Lease.none", log: "package struct Lease {}"]).isEmpty)
     #expect(breaches([log: "let a: Other.Lease", sync: "package struct Lease {}"]).isEmpty)
+    #expect(breaches([log: "struct A {\n    struct Lease {}\n}", sync: "package struct Lease {}"]).isEmpty)
     #expect(breaches([log: "private struct Lease {}", sync: "private struct Lease {}"]).isEmpty)
     #expect(
         breaches([

@@ -229,7 +229,7 @@ extension Cluster {
     /// Reads a node's whole state. To save time, responses that equal those in `other` are not parsed again.
     func finalState(of node: Node, like other: FinalState? = nil) throws(Violation) -> FinalState {
         var finalState = FinalState(node: node.index, life: node.life)
-        finalState.leads = node.core?.engine.cluster.log.leads ?? Leads()
+        finalState.leads = node.core?.engine.kernel.cluster.log.leads ?? Leads()
         if forgetsIDs, options.archiveBytes > 0 {
             finalState.forgottenIDs = Set(
                 writeHistory.postings.filter { $0.requestedAt ?? 0 <= jumped.at }.map(\.key.text))
@@ -297,7 +297,7 @@ extension Cluster {
     /// Reads the state of all nodes. Tries up to three times if the logs change meanwhile, as when a node announces a
     /// heal.
     func finalStates(of survivors: [Node]) throws(Violation) -> [FinalState] {
-        func digests() -> Set<UInt64> { Set(survivors.compactMap { $0.core?.engine.cluster.log.digest }) }
+        func digests() -> Set<UInt64> { Set(survivors.compactMap { $0.core?.engine.kernel.cluster.log.digest }) }
         var attempts = 0
         while true {
             let before = digests()
@@ -315,7 +315,8 @@ extension Cluster {
         try awaitScrubs()
         // If a write may have arrived after compaction, nodes can have equal logs but different documents. Give them up
         // to ten seconds to detect that and merge their states.
-        for _ in 0..<(hadLateWrites ? 100 : 0) where Set(running.map { $0.core?.engine.documents.hash }).count > 1 {
+        for _ in 0..<(hadLateWrites ? 100 : 0)
+        where Set(running.map { $0.core?.engine.kernel.documents.hash }).count > 1 {
             try run(milliseconds: 100)
         }
         try settleDisks()

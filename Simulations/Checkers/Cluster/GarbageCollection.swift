@@ -59,11 +59,11 @@ extension Cluster {
     private func left(_ removals: Bool, _ operations: Bool) throws(Violation) -> String? {
         // Collect the logs that version vectors may still list: the current log of each running node, or its previous
         // log if it has not written since its start.
-        let logs = running.compactMap { $0.core?.engine.cluster.log }.flatMap { log in
+        let logs = running.compactMap { $0.core?.engine.kernel.cluster.log }.flatMap { log in
             log.hasRead(log.me, 1) ? [log.me] : []
         }
         let silent = running.filter { node in !logs.contains { node.logs.contains($0.rawValue) } }
-        let previous = silent.flatMap { $0.core?.engine.cluster.log.namedLogs(of: $0.replica) ?? [] }
+        let previous = silent.flatMap { $0.core?.engine.kernel.cluster.log.namedLogs(of: $0.replica) ?? [] }
         let living = Set((logs + previous).map(\.description))
         for node in running {
             let own = try memberViews(of: node).first { $0.replica == node.replica.description }
@@ -174,9 +174,9 @@ extension Cluster {
                 }
                 // Skip a member that has restarted on the other side of a partition, because this node cannot know of
                 // the restart.
-                let start = member.flatMap { node.core?.engine.cluster.membership.member($0.replica)?.nonce }
+                let start = member.flatMap { node.core?.engine.kernel.cluster.membership.member($0.replica)?.nonce }
                 if let member, network.isCut(member.index, node.index),
-                    start != member.core?.engine.cluster.membership.me.nonce
+                    start != member.core?.engine.kernel.cluster.membership.me.nonce
                 {
                     continue
                 }

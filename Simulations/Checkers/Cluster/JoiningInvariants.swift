@@ -47,9 +47,9 @@ extension Cluster {
 
     /// Checks a node that is not known to be a member, after each of its inputs.
     func checkJoining(_ node: Node) {
-        let id = node.core!.engine.cluster.id
+        let id = node.core!.engine.kernel.cluster.id
         node.clusterID = id ?? node.clusterID
-        let hasState = node.core!.engine.admission.hasState
+        let hasState = node.core!.engine.kernel.admission.hasState
         guard hasState || node.newcomer != nil && status(of: "/api/graph/nodes?limit=1", at: node) == 200 else {
             return
         }

@@ -92,9 +92,9 @@ extension Cluster {
             // changes the responses too.
             for attempt in 1... {
                 runPendingWork(node)
-                let floor = node.core?.engine.cluster.log.start
+                let floor = node.core?.engine.kernel.cluster.log.start
                 guard let difference = try differenceAfterRebuilding(node, views) else { break }
-                guard node.core?.engine.cluster.log.start == floor || attempt == 3 else { continue }
+                guard node.core?.engine.kernel.cluster.log.start == floor || attempt == 3 else { continue }
                 throw Violation("a rebuilt service returns the same responses", difference)
             }
         }
@@ -108,12 +108,12 @@ extension Cluster {
 
     private func differenceAfterRebuilding(_ node: Node, _ views: [View]) throws(Violation) -> String? {
         let before = views.map { response(of: node, $0.request) }
-        let end = node.core?.engine.cluster.log.end
+        let end = node.core?.engine.kernel.cluster.log.end
         // A cursor names the end of the log, so it moves if the rebuild finds work to do. For example, a queue group
         // that scans the log again settles a duplicate at once, instead of at its next delivery attempt. So does the
         // number of entries that the node has read.
         func isSame(_ a: [UInt8], _ b: [UInt8]) -> Bool {
-            a == b || node.core?.engine.cluster.log.end != end && Self.withoutLogEnd(a) == Self.withoutLogEnd(b)
+            a == b || node.core?.engine.kernel.cluster.log.end != end && Self.withoutLogEnd(a) == Self.withoutLogEnd(b)
         }
         rebuild(node)
         finishBlobReads(node)

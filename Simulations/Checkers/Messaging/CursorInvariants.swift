@@ -182,9 +182,9 @@ extension Cluster {
     /// `observer` considers it present and can receive from it.
     private func nodeHolding(of gap: Client.Gap, seenBy observer: Int?) -> Int? {
         nodes.first { node in
-            guard node.isRunning, let vector = node.core?.engine.cluster.log.vector, let observer,
+            guard node.isRunning, let vector = node.core?.engine.kernel.cluster.log.vector, let observer,
                 !network.isCut(node.index, observer),
-                let member = nodes[observer].core?.engine.cluster.membership.member(node.replica),
+                let member = nodes[observer].core?.engine.kernel.cluster.membership.member(node.replica),
                 member.isPresent, member.gossip == node.address
             else { return false }
             return vector.entries.contains {

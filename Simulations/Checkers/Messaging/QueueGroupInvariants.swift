@@ -86,7 +86,7 @@ extension Cluster {
     func noteFinishedJobs() {
         // Skip a node whose disk is full or has unsynced writes, because a real client would get no response until
         // those are synced.
-        for node in running where !node.isPaused && node.core!.engine.isSynced && node.disk?.capacity == nil {
+        for node in running where !node.isPaused && node.core!.engine.kernel.isSynced && node.disk?.capacity == nil {
             let group = look(node, .get("/api/groups/\(WorkerPool.name)")).flatMap { try? JSONReader.parse($0) }
             var finished: [UInt64: UInt64] = [:]
             for log in group?["logs"]?.array ?? [] where log["open"] == .number(0) {

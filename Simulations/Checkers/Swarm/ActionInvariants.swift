@@ -91,8 +91,8 @@ extension Cluster {
     /// Checks that the balances and the escrowed rewards add up to the granted credits, and that no balance is
     /// negative.
     func accountViolation(_ node: Node) -> Violation? {
-        guard !hadHoles, node.core?.engine.allows(.read) == true,
-            let documents = node.core?.engine.documents
+        guard !hadHoles, node.core?.engine.kernel.allows(.read) == true,
+            let documents = node.core?.engine.kernel.documents
         else {
             return nil
         }
@@ -169,7 +169,7 @@ extension Cluster {
         else { return }
         // Count the response only if the coordinator has written this grant itself. It may instead be reporting a grant
         // with the same token that a node on the other side of a partition has made.
-        guard let documents = asked.core?.engine.documents,
+        guard let documents = asked.core?.engine.kernel.documents,
             let key = ChatIdentity.holder(of: Name(chat), in: documents)?.key
         else { return }
         let grants = documents.fields(of: "turn/\(key.text)", prefix: "grant/\(node.replica)")

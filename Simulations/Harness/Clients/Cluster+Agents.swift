@@ -152,7 +152,7 @@ extension Cluster {
             // Skip the comparison with the node's delivery order if its observer session may have missed the event. For
             // example, a durable node that has changed its id accepts events before it has closed its old sessions.
             let wasUnseen = call.level != .local && node.missesHistory
-            guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else {
+            guard node.core?.engine.kernel.replica == node.replica, node.observer.hasChannel, !wasUnseen else {
                 if node.logs.contains(observed.replica) { writeHistory[place].stored.append((node.index, node.read)) }
                 return
             }
@@ -207,7 +207,7 @@ extension Cluster {
             let write = writeHistory.graph.writes[place]
             if let id = write.node ?? (try? JSONReader.parse(response.body))?["id"]?.text, let stamp {
                 clientPool.calls[call].taken = .graph(id: id, stamp)
-                let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
+                let read = write.removes ? node.core?.engine.kernel.cluster.log.heads.context : nil
                 writeHistory.graph.take(
                     place, of: id, at: stamp, now: now, by: acknowledgement(of: clientPool.calls[call])
                 ) { read?.covers($0) ?? true }

@@ -52,7 +52,7 @@ extension Cluster {
         (client.isReading, client.lastSequence) = (false, [:])
         client.readAtConnect = readPositions(node)
         client.unknownAtConnect = nodes.filter { other in
-            other.isRunning && node.core?.engine.cluster.membership.member(other.replica) == nil
+            other.isRunning && node.core?.engine.kernel.cluster.membership.member(other.replica) == nil
         }.flatMap(\.logs)
         // A client that wants all retained events and has no cursor yet starts a new subscription.
         if client.cursor == nil && client.wantsAll || client.startedAt == nil { client.startedAt = now }
@@ -77,7 +77,7 @@ extension Cluster {
     /// gone).
     func readPositions(_ node: Node) -> [UInt64: UInt64] {
         var read: [UInt64: UInt64] = [:]
-        for entry in node.core?.engine.cluster.log.everKnown.entries ?? [] {
+        for entry in node.core?.engine.kernel.cluster.log.everKnown.entries ?? [] {
             read[entry.replica.rawValue] = entry.sequence
         }
         return read
@@ -210,7 +210,7 @@ extension Cluster {
             if client.cursor == nil, !client.wantsAll, let cursor, let start = CompactVector(cursor: cursor) {
                 // Record the entries that precede the subscription. A cursor omits the retired logs that preceded the
                 // logs it names, so add those from the node's log.
-                let log = client.session.flatMap { nodes[$0.node].core?.engine.cluster.log }
+                let log = client.session.flatMap { nodes[$0.node].core?.engine.kernel.cluster.log }
                 client.start = start
                 client.start.merge(CompactVector(log?.known(of: start) ?? VersionVector()))
             }

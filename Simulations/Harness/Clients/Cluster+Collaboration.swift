@@ -75,7 +75,7 @@ extension Cluster {
     /// replicated to the responding node yet.
     private func holder(of response: AgentResponse, _ number: Int) -> Acknowledgement {
         let call = clientPool.calls[number]
-        guard let read = nodes[call.node].core?.engine.cluster.log.vector,
+        guard let read = nodes[call.node].core?.engine.kernel.cluster.log.vector,
             let unread = response.clock?.missing(from: read).entries.first,
             let coordinator = nodes.first(where: { $0.logs.contains { unread.matches(ReplicaID($0)) } })
         else { return acknowledgement(of: call) }

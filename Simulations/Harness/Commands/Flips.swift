@@ -51,7 +51,7 @@ struct Flips {
 
         /// Starts a node on a directory. Its commits and archive jobs complete immediately.
         init(_ settings: NodeSettings, _ disk: inout Disk, acceptsLoss: Bool) throws(StoreError) {
-            var opening = Engine.Opening(freshReplica: ReplicaID(0xf1))
+            var opening = DataOpening(freshReplica: ReplicaID(0xf1))
             opening.acceptsLoss = acceptsLoss
             core = try NodeCore.open(
                 settings, &disk, opening, wallMilliseconds: Flips.wallMs, now: Flips.moment,

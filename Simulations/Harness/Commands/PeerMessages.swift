@@ -147,9 +147,9 @@ private final class Listener {
     }
 
     var faults: Int {
-        let datagrams = core.engine.cluster.membership.counters
+        let datagrams = core.engine.kernel.cluster.membership.counters
         let counts = [
-            core.engine.cluster.badFrames, core.engine.cluster.unknownFrames, datagrams.malformed,
+            core.engine.kernel.cluster.badFrames, core.engine.kernel.cluster.unknownFrames, datagrams.malformed,
             datagrams.unknownType, datagrams.foreignVersion, datagrams.foreignCluster,
         ]
         return counts.reduce(0, +)

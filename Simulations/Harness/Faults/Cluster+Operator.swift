@@ -57,7 +57,7 @@ extension Cluster {
             summonOperator(afterUs: 20_000)
         } else if !operatorState.formerNames.isEmpty || running.contains(where: { !$0.isMember || $0.repair != nil }) {
             summonOperator(afterUs: 200_000)
-        } else if running.contains(where: { $0.disk != nil && $0.core?.engine.admission != .voter }) {
+        } else if running.contains(where: { $0.disk != nil && $0.core?.engine.kernel.admission != .voter }) {
             summonOperator(afterUs: 200_000)
         }
     }
@@ -84,10 +84,12 @@ extension Cluster {
             && nodes.allSatisfy { node in
                 guard node.unmounted == nil else { return false }
                 guard node.isRunning else { return node.disk == nil || node.life == 0 || node.isRetired }
-                guard node.takesClients, !node.isMember, node.core!.engine.isSynced else { return false }
+                guard node.takesClients, !node.isMember, node.core!.engine.kernel.isSynced else { return false }
                 // The backup of a lone node serves by itself, once it has listened for peers.
-                if nodes.count == 1, node.clusterID != nil, node.core!.engine.admission == .founding { return false }
-                return !node.core!.engine.admission.hasState
+                if nodes.count == 1, node.clusterID != nil, node.core!.engine.kernel.admission == .founding {
+                    return false
+                }
+                return !node.core!.engine.kernel.admission.hasState
             }
     }
 
@@ -118,7 +120,7 @@ extension Cluster {
     private func entries(of node: Node) -> UInt64 { node.read.entries.reduce(0) { $0 + $1.sequence } }
 
     /// Marks the disk of a stopped machine as a backup, as `hypha data restore` does.
-    func restore(_ node: Node, as source: Engine.Opening.Source = .restored) {
+    func restore(_ node: Node, as source: DataOpening.Source = .restored) {
         let read = written(to: node)
         statistics.add(.restoredDisks)
         markDamaged(node)
@@ -127,7 +129,7 @@ extension Cluster {
     }
 
     /// Makes a machine start its next node as a restore of the data on its disk.
-    func markRestored(_ node: Node, as source: Engine.Opening.Source) {
+    func markRestored(_ node: Node, as source: DataOpening.Source) {
         node.diskDamage.source = source
         node.standing = .newcomer(Newcomer(mayFound: source == .newCluster || nodes.count == 1))
         // Without `--join` and `--cluster-size`, a backup from before the second node joined would serve alone.
@@ -149,8 +151,8 @@ extension Cluster {
     var formerMember: (member: Member, at: Node)? {
         guard !operatorState.formerNames.isEmpty else { return nil }
         let candidates = nodes.filter { $0.takesClients && $0.isMember }
-        for node in candidates.filter({ $0.core!.engine.allows(.write) }) + candidates {
-            let members = node.core!.engine.cluster.roster.members
+        for node in candidates.filter({ $0.core!.engine.kernel.allows(.write) }) + candidates {
+            let members = node.core!.engine.kernel.cluster.roster.members
             if let member = members.first(where: { operatorState.formerNames.contains($0.name) }) {
                 return (member, node)
             }
@@ -186,9 +188,9 @@ extension Cluster {
     /// Gives up one replaced disk per second, while so many are gone that the other voters cannot admit the successors.
     private func giveUpReplacedDisks() {
         guard now >= operatorState.lastGivenUpAt + 1_000_000 else { return }
-        for node in nodes where node.takesClients && node.isMember && node.core!.engine.allows(.write) {
-            guard node.core!.engine.admission != .voter else { continue }
-            let roster = node.core!.engine.cluster.roster
+        for node in nodes where node.takesClients && node.isMember && node.core!.engine.kernel.allows(.write) {
+            guard node.core!.engine.kernel.admission != .voter else { continue }
+            let roster = node.core!.engine.kernel.cluster.roster
             guard roster.hasLostMajority, roster.successors.contains(node.replica) else { continue }
             operatorState.lastGivenUpAt = now
             trace.line(at: now, "the operator gives up the earlier disk of n\(node.index)")
@@ -200,7 +202,8 @@ extension Cluster {
     /// Restores the disk of a running node that the operator has removed. A new machine runs such a node if it was set back
     /// to a copy of its predecessor's disk.
     private func restoreRemovedNodes() {
-        for node in running where operatorState.removed.contains(node.replica) && node.core!.engine.mode == .removed {
+        for node in running
+        where operatorState.removed.contains(node.replica) && node.core!.engine.kernel.mode == .removed {
             crash(node.index)
             restore(node)
             start(node.index)
@@ -210,7 +213,7 @@ extension Cluster {
     /// Whether a node has run for a while without getting a complete state.
     private func isRecoveringOrJoining(_ node: Node) -> Bool {
         node.takesClients && now > node.startedAt + 40_000_000
-            && [.recovering, .joining].contains(node.core!.engine.mode)
+            && [.recovering, .joining].contains(node.core!.engine.kernel.mode)
     }
 
     /// Restarts a node with `--accept-loss`, because it waits for a machine that is gone, and no node can remove that.
@@ -234,7 +237,7 @@ extension Cluster {
     /// Replaces the next machine as soon as all nodes are healthy, and the last one's member is off the roster.
     private func continueReplacements() {
         guard let (node, successor) = operatorState.replacements.first,
-            inService.allSatisfy({ isHealthy($0) && $0.core!.engine.isSynced }), formerMember == nil
+            inService.allSatisfy({ isHealthy($0) && $0.core!.engine.kernel.isSynced }), formerMember == nil
         else { return }
         operatorState.replacements.removeFirst()
         replace(nodes[node], downMs: 100, by: successor)

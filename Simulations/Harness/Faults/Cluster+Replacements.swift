@@ -123,7 +123,7 @@ extension Cluster {
         // After a heal, the operator waits until `hypha members` shows the nodes as alive.
         let areReady = others.allSatisfy { one in
             isHealthy(one)
-                && others.allSatisfy { one.core!.engine.cluster.membership.member($0.replica)?.state == .alive }
+                && others.allSatisfy { one.core!.engine.kernel.cluster.membership.member($0.replica)?.state == .alive }
         }
         if areReady, !others.isEmpty { node.repair = (loss: losses.count - 1, interruptions + statistics[.leaves]) }
     }
@@ -134,7 +134,7 @@ extension Cluster {
             guard let (loss, faults) = node.repair else { continue }
             if faults != interruptions + statistics[.leaves] || loss != losses.count - 1 {
                 node.repair = nil
-            } else if isHealthy(node), node.core!.engine.isSynced {
+            } else if isHealthy(node), node.core!.engine.kernel.isSynced {
                 statistics.add(.repairedLosses)
                 (losses[loss].isRepaired, node.repair) = (true, nil)
             }

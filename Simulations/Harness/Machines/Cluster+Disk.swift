@@ -95,7 +95,7 @@ extension Cluster {
         guard clientPool.calls.indices.contains(call) else { return }
         clientPool.calls[call].wasReceived = true
         clientPool.calls[call].commit = node.commitsRequested + 1
-        clientPool.calls[call].lastStamp = node.core!.engine.cluster.hybrid.last
+        clientPool.calls[call].lastStamp = node.core!.engine.kernel.cluster.hybrid.last
         switch clientPool.calls[call].purpose {
         case .event(let place, _):
             writeHistory[place].offers += 1
@@ -103,7 +103,7 @@ extension Cluster {
             // visible at once.
             guard node.disk != nil, !node.missesHistory, node.observer.place[place] == nil else { return }
             let due = Due(
-                node: node.index, life: node.life, replica: node.core!.engine.cluster.log.me.rawValue,
+                node: node.index, life: node.life, replica: node.core!.engine.kernel.cluster.log.me.rawValue,
                 commit: node.commitsRequested + 1)
             // Keep an earlier record for the same node and log. The node may have accepted the event before a restart,
             // in which case this request is only a duplicate.
@@ -174,7 +174,7 @@ extension Cluster {
     /// Advances time until all disks are synced, for at most 5 s, so that the following reads need no simulated time.
     func settleDisks() throws(Violation) {
         let timeoutLimit = now + 5_000_000
-        while now < timeoutLimit, running.contains(where: { $0.core?.engine.isSynced == false }) {
+        while now < timeoutLimit, running.contains(where: { $0.core?.engine.kernel.isSynced == false }) {
             try run(until: now + 500)
         }
     }
@@ -185,7 +185,7 @@ extension Cluster {
     /// reason.
     func open(_ node: Node, _ settings: NodeSettings, _ rng: SeededRandom) -> Bool {
         let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
-        var opening = Engine.Opening(freshReplica: node.replica)
+        var opening = DataOpening(freshReplica: node.replica)
         opening.source = node.diskDamage.source
         opening.requiredVersion = node.disk!.requiredVersion
         opening.acceptsLoss = node.diskDamage.isAccepted
@@ -196,7 +196,7 @@ extension Cluster {
                 node.core = try NodeCore.open(
                     settings, &node.disk!, opening, wallMilliseconds: wall, now: node.clock(at: now), rng: rng,
                     progress: { _, _ in })
-                node.replica = node.core!.engine.replica
+                node.replica = node.core!.engine.kernel.replica
                 return true
             } catch {
                 trace.line(at: now, "n\(node.index) does not start: \(error.message)")

@@ -53,7 +53,7 @@ extension Cluster {
 
     /// Saves the core's keys, as the server's `KeyBarrier` does before each job. A core encrypts with a new key at once.
     func saveKeys(of node: Node) {
-        if let secrets = node.core?.engine.cluster.secrets, secrets.trial == nil { node.savedSecrets = secrets }
+        if let secrets = node.core?.engine.kernel.cluster.secrets, secrets.trial == nil { node.savedSecrets = secrets }
     }
 
     /// Records a node's new keys, and closes its connections that use a dropped key.
@@ -91,7 +91,7 @@ extension Cluster {
 
     /// Delivers a datagram, and checks that the machine never accepts the same bytes twice, even across restarts.
     func readOnce(_ node: Node, from: Address, _ bytes: [UInt8]) {
-        func count() -> Int { node.core?.engine.cluster.membership.counters.datagramsReceived ?? 0 }
+        func count() -> Int { node.core?.engine.kernel.cluster.membership.counters.datagramsReceived ?? 0 }
         let before = count()
         feed(node, .datagram(from: from), bytes)
         // The counter does not rise for a rejected datagram, and it restarts at 0 when the node takes a new id.

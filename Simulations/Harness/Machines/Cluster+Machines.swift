@@ -58,7 +58,7 @@ extension Cluster {
             // Damage can outlast a process. The next one then takes a new id again, and joins if it finds no peer's
             // record.
             let isStillDamaged = node.diskDamage.wasEverDamaged && node.replica != last
-            if node.isMember, isStillDamaged, !node.core!.engine.admission.hasState { node.standing = .unknown }
+            if node.isMember, isStillDamaged, !node.core!.engine.kernel.admission.hasState { node.standing = .unknown }
         }
         // A new id alone is no excuse for forgetting a member, because a damaged disk still has its roster.
         if node.replica != last, node.newcomer != nil { node.contacts = [] }
@@ -194,11 +194,13 @@ extension Cluster {
         forgetRepairedDamage()
         if node.seeding == .none { node.seeding = .usual }
         // The record of a join is in the next commit, which a new segment may precede.
-        if let commits = node.commitsAtJoin, node.commitsSynced < commits + 2, node.core?.engine.isSynced == false {
+        if let commits = node.commitsAtJoin, node.commitsSynced < commits + 2,
+            node.core?.engine.kernel.isSynced == false
+        {
             node.standing = .unknown
         }
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
-        pastApproximations += node.core?.engine.signals.map.approximations ?? 0
+        pastApproximations += node.core?.engine.learning.signals.map.approximations ?? 0
         interruptBlobJobs(node)
         node.secrets = node.savedSecrets.take() ?? node.secrets
         node.core = nil
@@ -238,7 +240,7 @@ extension Cluster {
     /// Detects that a node has merged a snapshot. Its subscribers do not receive the events that came with the
     /// snapshot.
     func noticeSnapshots(_ node: Node) {
-        guard let count = node.core?.engine.snapshotsRead, count != node.snapshots else { return }
+        guard let count = node.core?.engine.kernel.snapshotsRead, count != node.snapshots else { return }
         node.snapshots = count
         for session in node.sessions { session.missesHistory = true }
     }
@@ -258,7 +260,7 @@ extension Cluster {
 
     /// Detects that a node has started a new log.
     func noticeLog(_ node: Node) {
-        guard let log = node.core?.engine.cluster.log.me.rawValue, log != node.logs.last else { return }
+        guard let log = node.core?.engine.kernel.cluster.log.me.rawValue, log != node.logs.last else { return }
         node.logs.append(log)
         if let observer = node.sessions.first { deliveries.begins(log, observer: observer) }
     }

@@ -135,7 +135,7 @@ final class Node {
     /// The version vector of the entries that the last process left on the disk.
     var readAtEnd = VersionVector()
     /// The version vector of the entries that this machine has applied, whether or not its node is running.
-    var read: VersionVector { core?.engine.cluster.log.everKnown ?? readAtEnd }
+    var read: VersionVector { core?.engine.kernel.cluster.log.everKnown ?? readAtEnd }
     /// Whether the node may hold events that `observer`, its session for all events, has not received.
     var missesHistory = false
     /// The damage to the disk since a node last recovered from it.
@@ -154,7 +154,7 @@ final class Node {
     /// Whether the current process may have started with earlier state.
     var hasRecovered = false
     /// Whether the node accepts new clients.
-    var takesClients: Bool { isRunning && state == .up && !isPaused && core?.engine.replica == replica }
+    var takesClients: Bool { isRunning && state == .up && !isPaused && core?.engine.kernel.replica == replica }
     /// Whether the end of the loop iteration is scheduled.
     var turnEndIsScheduled = false
     /// Whether a disk job completed while the process was paused.
@@ -171,7 +171,7 @@ final class Node {
         /// Whether data was lost or corrupted.
         var isDamaged = false
         /// Whether the disk is a backup, and the node is started as a restore.
-        var source = Engine.Opening.Source.own
+        var source = DataOpening.Source.own
         /// If the disk is a copy: the version vector of the entries on the original.
         var copied = VersionVector()
         var isAccepted = false

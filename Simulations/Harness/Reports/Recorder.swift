@@ -112,7 +112,7 @@ final class Recorder {
                 continue
             }
             let now = node.clock(at: time)
-            waitingBytes += node.core!.engine.cluster.replication.waitingBytes
+            waitingBytes += node.core!.engine.kernel.cluster.replication.waitingBytes
             vectors.append(look(node.core!.look(.get("/api/cluster"), now: now).body, node, nodes, at: time))
         }
         var heads: [String: Int] = [:]

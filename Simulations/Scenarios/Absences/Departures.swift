@@ -84,7 +84,7 @@ struct RetiredWhileAway: Scenario {
         try cluster.run(milliseconds: 60_000)
         cluster.heal()
         try cluster.eventually("the nodes meet again", withinMs: 60_000) { cluster in
-            cluster.nodes[1].core?.engine.cluster.replication.isBehindPeer == true ? nil : "node 1 has no link"
+            cluster.nodes[1].core?.engine.kernel.cluster.replication.isBehindPeer == true ? nil : "node 1 has no link"
         }
         try cluster.reward(at: 1, after: clock)
         try cluster.run(milliseconds: 10_000)

@@ -23,7 +23,7 @@ struct CorrectedClocks: Scenario {
             cluster.feed(node, .systemTime(wallMs: UInt64(Int64(cluster.startMs) + node.elapsedMs(at: cluster.now))))
             try cluster.run(milliseconds: 20_000)
             for other in cluster.nodes {
-                let wallMs = other.core!.engine.cluster.nowMs(other.clock(at: cluster.now))
+                let wallMs = other.core!.engine.kernel.cluster.nowMs(other.clock(at: cluster.now))
                 let foundMs = Int64(wallMs) - Int64(cluster.startMs) - other.elapsedMs(at: cluster.now)
                 guard abs(foundMs - (corrected == 0 ? errorMs : 0)) < 3_000 else {
                     throw Violation(

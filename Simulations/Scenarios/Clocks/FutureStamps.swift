@@ -24,7 +24,8 @@ struct FutureStamps: Scenario {
             try cluster.run(milliseconds: 500)
             try check(cluster, "no wall clock follows a stamp from the future") { (cluster) throws(Violation) in
                 cluster.nodes[..<3].allSatisfy { node in
-                    node.core!.engine.cluster.nowMs(node.clock(at: cluster.now)) <= cluster.wallMs + Self.allowedMs
+                    node.core!.engine.kernel.cluster.nowMs(node.clock(at: cluster.now)) <= cluster.wallMs
+                        + Self.allowedMs
                 }
             }
         }

@@ -67,7 +67,7 @@ extension Cluster {
     fileprivate func expectVoters(withinMs: UInt64) throws(Violation) {
         try eventually("all nodes become voters", withinMs: withinMs) { cluster in
             cluster.running.first { node in
-                node.core?.engine.cluster.roster.members.count { !$0.isPending } != cluster.running.count
+                node.core?.engine.kernel.cluster.roster.members.count { !$0.isPending } != cluster.running.count
             }.map { "not at node \($0.index)" }
         }
     }

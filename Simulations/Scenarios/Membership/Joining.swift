@@ -119,7 +119,7 @@ struct ReturningVoter: Scenario {
         cluster.start(1)
         if cluster.seed % 2 == 0 {
             try cluster.awaitMoment("a voter that returns catches up") {
-                voter.takesClients && voter.core!.engine.cluster.replication.hasReadHandshakes == true
+                voter.takesClients && voter.core!.engine.kernel.cluster.replication.hasReadHandshakes == true
             }
             try check(cluster, "a voter keeps its vote while it copies") { $0.role(of: voter) == "voter" }
             cluster.crash(1)
@@ -190,7 +190,7 @@ struct RestartsWhileJoining: Scenario {
             cluster.destroy([2])
             cluster.start(2)
             try cluster.awaitMoment("a new node is \(role)") {
-                node.clusterID != nil && cluster.role(of: node) == role && node.core!.engine.isSynced
+                node.clusterID != nil && cluster.role(of: node) == role && node.core!.engine.kernel.isSynced
             }
             cluster.inject(.partition([2]))
             cluster.losePower([2], downMs: 100)

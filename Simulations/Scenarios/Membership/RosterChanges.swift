@@ -105,7 +105,7 @@ struct RosterOfNewcomers: Scenario {
             cluster.start(node)
             try cluster.run(milliseconds: 10_000)
         }
-        for node in cluster.running where node.core?.engine.cluster.roster.contains(away) != true {
+        for node in cluster.running where node.core?.engine.kernel.cluster.roster.contains(away) != true {
             throw Violation("a member that is away is on every roster", "not at node \(node.index)")
         }
     }

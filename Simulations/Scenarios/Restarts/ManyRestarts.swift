@@ -196,7 +196,7 @@ struct CrashLoop: Scenario {
         }
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
         try cluster.run(milliseconds: 5_000)
-        let logs = cluster.running.compactMap { $0.core?.engine.cluster.log }
+        let logs = cluster.running.compactMap { $0.core?.engine.kernel.cluster.log }
         let cursors = logs.map { log in
             var text: [UInt8] = []
             CompactVector(log.seen(through: log.end - 1)).encode(into: &text)

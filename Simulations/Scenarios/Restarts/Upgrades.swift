@@ -118,7 +118,7 @@ struct OutdatedNodes: Scenario {
             for node in [2, 3] { try cluster.expectHealth("outdated", at: node, Self.invariant) }
             try cluster.expectHealth("ok", at: 0, Self.invariant)
             try check(cluster, "an outdated node is not alive") {
-                !$0.nodes[0].core!.engine.isPresent($0.nodes[2].replica)
+                !$0.nodes[0].core!.engine.kernel.isPresent($0.nodes[2].replica)
             }
         }
         try cluster.expect(503..<504, Self.invariant, .put("/api/context/a/b"), Array(#"{"value":1}"#.utf8), at: 2)
@@ -144,7 +144,7 @@ struct BackupsAcrossUpgrade: Scenario {
         try cluster.roll(out: Release.new)
         cluster.inject(.backup(0))
         let backup = first.backup!
-        func restoreFirst(as source: Engine.Opening.Source) {
+        func restoreFirst(as source: DataOpening.Source) {
             cluster.crash(0)
             cluster.install(backup, on: first)
             cluster.markRestored(first, as: source)
@@ -184,7 +184,7 @@ extension Cluster {
         let node = nodes[index]
         crash(index)
         if var disk = node.disk {
-            var (settings, opening) = (settings(of: node), Engine.Opening(freshReplica: ReplicaID(1)))
+            var (settings, opening) = (settings(of: node), DataOpening(freshReplica: ReplicaID(1)))
             (settings.supportedVersions, opening.requiredVersion) = (release, disk.requiredVersion)
             disk.mount()
             do throws(StoreError) {

@@ -113,7 +113,7 @@ struct LateGroupOfEndedLog: Scenario {
         try cluster.run(milliseconds: 20_000)
         try cluster.publishEvictedJobs(0, at: 2)
         try check(cluster, "the log has left the memory") { cluster in
-            cluster.nodes[0].core!.engine.cluster.log.isFreed(cluster.nodes[2].replica)
+            cluster.nodes[0].core!.engine.kernel.cluster.log.isFreed(cluster.nodes[2].replica)
         }
         for node in cluster.nodes {
             cluster.replace(node, downMs: 100, by: .same)
@@ -156,7 +156,7 @@ struct LateGroupOfLeaver: Scenario {
         cluster.start(2)
         try cluster.run(milliseconds: 10_000)
         try cluster.createGroup(at: 2)
-        let log = cluster.nodes[1].core!.engine.cluster.log.me
+        let log = cluster.nodes[1].core!.engine.kernel.cluster.log.me
         var jobs = (0..<10).map { _ in cluster.publishJob(at: 1) }
         try finishInOlderGroup(at: 1)
         try cluster.restartNow(1)
@@ -164,7 +164,7 @@ struct LateGroupOfLeaver: Scenario {
             try cluster.run(milliseconds: 20_000)
             try cluster.publishEvictedJobs(0, at: 1)
         }
-        try check(cluster, "the log has left the memory") { $0.nodes[1].core!.engine.cluster.log.isFreed(log) }
+        try check(cluster, "the log has left the memory") { $0.nodes[1].core!.engine.kernel.cluster.log.isFreed(log) }
         jobs.append(cluster.publishJob(at: 1))
         try finishInOlderGroup(at: 1)
         try cluster.healAndConverge()

@@ -229,7 +229,7 @@ struct BudgetAfterRestore: BudgetScenario {
             try cluster.run(milliseconds: 2_000)
             return cluster.takeImage(of: cluster.nodes[node])
         }
-        func restore(_ node: Int, _ image: DiskImage, as source: Engine.Opening.Source = .restored) {
+        func restore(_ node: Int, _ image: DiskImage, as source: DataOpening.Source = .restored) {
             cluster.install(image, on: cluster.nodes[node])
             cluster.restore(cluster.nodes[node], as: source)
             cluster.start(node)

@@ -55,8 +55,8 @@ struct BlobGate: Sendable {
         for at in queues.indices {
             var count = 0
             for held in queues[at].inputs {
-                if !engine.isLeaving, now.milliseconds(since: held.since) < Self.timeoutMs {
-                    queues[at].inputs[count].missing = engine.fetchBlobs(held.missing, since: held.since)
+                if !engine.kernel.isLeaving, now.milliseconds(since: held.since) < Self.timeoutMs {
+                    queues[at].inputs[count].missing = engine.blobs.fetch(held.missing, since: held.since)
                     guard queues[at].inputs[count].missing.isEmpty else { break }
                 }
                 count += 1
@@ -97,7 +97,7 @@ extension NodeCore {
         let digests = input.hasClientJSON ? BlobDigest.references(in: bytes) : []
         // A stranger must not make this node search its peers.
         let owner = digests.isEmpty ? nil : sender(of: input, now: now)
-        let missing = owner == nil ? [] : engine.fetchBlobs(digests, since: now)
+        let missing = owner == nil ? [] : engine.blobs.fetch(digests, since: now)
         guard !missing.isEmpty || gate.holds(connection) else { return false }
         let held = BlobGate.Held(input: input, bytes: bytes.array, since: now, missing: missing)
         resume(gate.hold(held, of: connection, for: owner ?? .anonymous), &reaction)
@@ -105,17 +105,19 @@ extension NodeCore {
     }
 
     @inline(never) mutating func openGate(_ reaction: inout Reaction) {
-        guard !engine.postponesClients else { return gate.noteProgress(now: reaction.now.advanced(milliseconds: 1)) }
+        guard !engine.transfers.postponesClients(engine.kernel) else {
+            return gate.noteProgress(now: reaction.now.advanced(milliseconds: 1))
+        }
         resume(gate.release(&engine, now: reaction.now), &reaction)
     }
 
     private mutating func resume(_ inputs: [BlobGate.Held], _ reaction: inout Reaction) {
         for held in inputs {
             let bytes = held.bytes
-            engine.currentRequest.heldSince = held.since
+            engine.kernel.currentRequest.heldSince = held.since
             resume(held.input, bytes.span.bytes, &reaction)
         }
-        engine.currentRequest.heldSince = nil
+        engine.kernel.currentRequest.heldSince = nil
     }
 
     @inline(never) private mutating func resume(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {

@@ -80,7 +80,9 @@ extension NodeCore {
             needs: needs,
             statuses: [401: forOperator, 409: noKeys]
         ) { (core, page: Page<Int>, _, _) in
-            try page.response(ranking: core.engine.listKeys(), core.engine.meter) { $0 }
+            try page.response(
+                ranking: KeyCommands.list(core.engine.removalState, core.engine.kernel), core.engine.kernel.meter
+            ) { $0 }
         }
         let rotate = route(
             .post, "/api/cluster/keys", "Create a new key",
@@ -101,9 +103,9 @@ extension NodeCore {
         } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
             let material = try core.keyMaterial(of: request)
             guard !rotation.isRevocation else { return try core.revoke(rotation, material, &reaction) }
-            let key = try core.engine.rotateKey(random: material.bytes, &reaction)
+            let key = try KeyCommands.rotate(random: material.bytes, &core.engine.kernel, &reaction)
             try core.audit("key.created", "", &reaction)
-            let fingerprint = core.engine.cluster.secrets.flatMap(material.fingerprint)
+            let fingerprint = core.engine.kernel.cluster.secrets.flatMap(material.fingerprint)
             return .created(NewKey(key: key, fingerprint: fingerprint))
         }
         let preview = route(
@@ -126,8 +128,8 @@ extension NodeCore {
             needs: needs,
             statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys], audit: .byHandler(["key.dropped"])
         ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
-            try core.engine.checkJoined()
-            try core.engine.dropKey(key.id, &reaction)
+            try core.engine.kernel.checkJoined()
+            try KeyCommands.drop(key.id, &core.engine.kernel, &reaction)
             try core.audit("key.dropped", key.id, &reaction)
             return .noContent()
         }
@@ -136,12 +138,12 @@ extension NodeCore {
 
     /// Throws unless the caller may obtain a key, and this node can create one.
     private mutating func keyMaterial(of request: Request) throws -> KeyMaterial {
-        try engine.check(.read, .cluster, Grants.secrets)
+        try engine.kernel.check(.read, .cluster, Grants.secrets)
         guard let material = request.attachment as? KeyMaterial else {
             throw NodeError.unavailable("this node has no source of random bytes")
         }
         // A node whose disk has an entry, such as an audit event, does not found a cluster by itself.
-        try engine.checkJoined()
+        try engine.kernel.checkJoined()
         return material
     }
 
@@ -149,7 +151,8 @@ extension NodeCore {
     private mutating func plan(_ rotation: Rotation, _ material: KeyMaterial, _ reaction: inout Reaction) throws
         -> CutoffPlan
     {
-        try engine.checkRevocation(evicting: rotation.evicted, force: rotation.isForced)
+        try KeyCommands.checkRevocation(
+            evicting: rotation.evicted, force: rotation.isForced, engine.removalState, &engine.kernel)
         return try withTransaction(&reaction) { try CutoffPlan(keep: rotation.kept, tenants: material.tenants, $0) }
     }
 
@@ -163,7 +166,7 @@ extension NodeCore {
         try audit(rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
         try audit("authority.replaced", "", &reaction)
         try withTransaction(&reaction) { $0.audit("tokens.ended", ["kept": .texts(rotation.kept)] as JSONValue) }
-        let fingerprint = engine.cluster.secrets.flatMap(material.fingerprint)
+        let fingerprint = engine.kernel.cluster.secrets.flatMap(material.fingerprint)
         return .created(NewKey(key: key, fingerprint: fingerprint))
     }
 }

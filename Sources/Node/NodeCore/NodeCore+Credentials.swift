@@ -22,17 +22,17 @@ extension NodeCore {
 
     /// Whether `verify` would still return the same caller.
     package func isCurrent(_ verified: VerifiedCaller, now: Instant) -> Bool {
-        engine.isCurrent(verified, in: services.accessEntry.unobserved.generation, now: now)
+        engine.kernel.isCurrent(verified, in: services.accessEntry.unobserved.generation, now: now)
     }
 
     /// Returns the error for a credential without an owner. The next input records it in the audit log.
     package mutating func refuse(_ identity: Credential.Identity, now: Instant) -> NodeError {
-        engine.counters.refused += 1
+        engine.kernel.counters.refused += 1
         // During a merge, a valid token may be missing.
-        guard !engine.postponesClients else { return .catchingUp }
+        guard !engine.transfers.postponesClients(engine.kernel) else { return .catchingUp }
         var none = Effects()
         let silent = Reaction(now: now, taking: &none)
-        defer { engine.currentRequest.caller = .nobody }
+        defer { engine.kernel.currentRequest.caller = .nobody }
         do throws(NodeError) { try services.admit(Credential(nil, identity), &engine, silent) } catch { return error }
         return .catchingUp
     }
@@ -43,12 +43,12 @@ extension NodeCore {
         throws(NodeError)
     {
         // During a merge, a valid token may be missing.
-        guard !engine.postponesClients else { return }
+        guard !engine.transfers.postponesClients(engine.kernel) else { return }
         var none = Effects()
         let silent = Reaction(now: now, taking: &none)
-        defer { engine.currentRequest.caller = .nobody }
+        defer { engine.kernel.currentRequest.caller = .nobody }
         try services.admit(credential, request, bodyBytes: nil, &engine, silent)
-        let rights = engine.currentRequest.caller.rights
+        let rights = engine.kernel.currentRequest.caller.rights
         guard addedBytes > 0, rights.limits.bytes != nil else { return }
         try services.rates.charge(requests: 0, bytes: addedBytes, to: rights, now: now)
     }

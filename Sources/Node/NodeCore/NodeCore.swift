@@ -48,7 +48,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let credential: Credential
         let ack: AckLevel
         let body: [UInt8]
-        var unmet = Engine.UnmetToken()
+        var unmet = UnmetToken()
     }
 
     private init(_ engine: consuming Engine, _ router: Router) {
@@ -66,7 +66,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Opens a durable node from its data directory (`Engine.open`).
     package static func open(
-        _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: Engine.Opening,
+        _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: DataOpening,
         wallMilliseconds: @autoclosure () -> UInt64, now: @autoclosure () -> Instant, rng: SeededRandom,
         progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) -> NodeCore {
@@ -104,7 +104,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// The NATS client addresses of the cluster's nodes, this one first.
     package var natsAddresses: [String] {
-        let own = engine.pubSubAddress
+        let own = engine.kernel.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
         // Omit other nodes' loopback addresses, unless this node listens on loopback too.
         let others = self[Subjects.self].addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
@@ -117,7 +117,7 @@ package struct NodeCore: ~Copyable, Sendable {
     package mutating func handle(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) {
         if case .processorTime(let owner, let microseconds) = input {
             return services.rates.charge(
-                microseconds: microseconds, to: owner, inTenant: engine.settings.tenant != nil, now: now)
+                microseconds: microseconds, to: owner, inTenant: engine.kernel.settings.tenant != nil, now: now)
         }
         var reaction = Reaction(now: now, taking: &effects)
         if case .backgroundWork = input {} else if hasOpenBatch { endBatch(&reaction) }
@@ -144,7 +144,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Whether the open batch has left work to the services. The server charges that to the client who has caused it.
     package mutating func hasDueWork(now: Instant) -> Bool {
         guard hasOpenBatch else { return false }
-        guard engine.notifications.isEmpty else { return true }
+        guard engine.kernel.notifications.isEmpty else { return true }
         services.updatePlans(&engine)
         return services.wake.map { $0 <= now } ?? false
     }
@@ -157,7 +157,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func process(_ input: Input, _ bytes: RawSpan, inBatch: Bool, _ reaction: inout Reaction)
         -> Progress
     {
-        engine.isDurable
+        engine.kernel.isDurable
             ? reactDurably(input, bytes, inBatch: inBatch, &reaction) : react(input, bytes, inBatch: inBatch, &reaction)
     }
 
@@ -167,31 +167,31 @@ package struct NodeCore: ~Copyable, Sendable {
     {
         var progress = Progress.unanswered
         switch input {
-        case .turnEnded: engine.endTurn(&reaction)
+        case .turnEnded: engine.store.endTurn(engine.learning, &engine.kernel, &reaction)
         case .disk(let result):
-            engine.receive(result, &reaction)
+            engine.store.receive(disk: result, engine.learning, engine.history, &engine.kernel, &reaction)
             services.updatePlans(&engine)
             engine.finish(.earliest(services.wake, gate.wake), &reaction)
         case .request(let id, let request, let credential, _, _) where request.isAboutNode:
             // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
             // is stuck. Do no other work here, because its effects would overtake those that still wait for the disk.
-            respond(id, request, request.traits, credential, .local, Engine.UnmetToken(), .new, bytes, &reaction)
+            respond(id, request, request.traits, credential, .local, UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
             if case .sessionOverran(let session, _) = input { cutOff = session }
-            var held = engine.takeHeldEffects(cutOff: cutOff)
+            var held = engine.store.takeHeldEffects(cutOff: cutOff, &engine.kernel)
             let start = held.list.count
             var inner = Reaction(now: reaction.now, taking: &held)
             progress = react(input, bytes, inBatch: inBatch, &inner)
             inner.finish(into: &held)
-            engine.holdOrRelease(&held, from: start, &reaction)
+            engine.store.holdOrRelease(&held, from: start, &engine.kernel, &reaction)
         }
-        engine.checkReading()
+        engine.store.checkReading(&engine.kernel)
         return progress
     }
 
     /// Whether client inputs are postponed: during a snapshot merge, and afterwards until the queue has drained.
-    package var postponesClients: Bool { engine.postponesClients || !postponed.isEmpty }
+    package var postponesClients: Bool { engine.transfers.postponesClients(engine.kernel) || !postponed.isEmpty }
 
     /// Hands an input to the engine or to a service. `mayRefer` is false if its bytes have no reference to a blob.
     @inline(__always)
@@ -204,7 +204,7 @@ package struct NodeCore: ~Copyable, Sendable {
             earlyStreams.removeAll { $0 == id }
             earlyLists.removeAll { $0.id == id }
             engine.abandoned(id, &reaction)
-        case .requestClosing(let id): engine.noteClosing(id)
+        case .requestClosing(let id): engine.kernel.note(.closing(id))
         case .sessionOpened(let session, let credential): open(session, credential, &reaction)
         case .sessionAuthenticated(let session, let identity, let ref):
             authenticate(session, identity, ref, &reaction)
@@ -218,7 +218,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .datagram(let from): engine.receive(.datagram(from: from), bytes, &reaction)
         case .reached(let address, let peer): engine.receive(.reached(at: address, from: peer), bytes, &reaction)
         case .networkChanged(let lost): engine.receive(.networkChanged(lost: lost), bytes, &reaction)
-        case .systemTime(let wallMs): engine.noteSystemTime(wallMs: wallMs, &reaction)
+        case .systemTime(let wallMs): engine.systemTime.set(wallMs: wallMs, &engine.kernel, &reaction)
         case .linkOpened(let link, let dialled, let key):
             engine.receive(.linkOpened(link, dialled: dialled, key: key), bytes, &reaction)
         case .dialFailed(let address, let isRefused):
@@ -230,23 +230,25 @@ package struct NodeCore: ~Copyable, Sendable {
         case .removed(let node): engine.removeMembers(of: node, &reaction)
         case .hosts(let roster):
             engine.follow(roster)
-            engine.adopt(ClusterVersion(active: roster.clusterVersion), &reaction)
+            engine.kernel.adopt(version: ClusterVersion(active: roster.clusterVersion), &reaction)
         case .prices(let prices): services.directory[Spending.self].service.clusterPrices = prices
-        case .neighbours(let bytes, let blobBytes): engine.setNeighbourBytes(bytes, ofBlobs: blobBytes)
-        case .keys(let ring): engine.follow(ring, &reaction)
+        case .neighbours(let bytes, let blobBytes): engine.quotas.setNeighbourBytes(bytes, ofBlobs: blobBytes)
+        case .keys(let ring): KeyCommands.follow(ring: ring, &engine.kernel, &reaction)
         case .seeds(let addresses):
-            engine.settings.seeds = addresses
+            engine.kernel.settings.seeds = addresses
             engine.receive(.seeds(addresses), bytes, &reaction)
         case .settings(let clusterSize, let clockWaitMs, let ackTimeoutMs, let isKeyOptional):
-            engine.setKeyOptional(isKeyOptional, &reaction)
-            engine.settings.clusterSize = clusterSize
-            (engine.settings.clockWaitMs, engine.settings.ackTimeoutMs) = (clockWaitMs, ackTimeoutMs)
+            KeyCommands.setKeyOptional(isKeyOptional, &engine.kernel, &reaction)
+            engine.kernel.settings.clusterSize = clusterSize
+            (engine.kernel.settings.clockWaitMs, engine.kernel.settings.ackTimeoutMs) = (clockWaitMs, ackTimeoutMs)
         case .signers(let source, let signers): services.trust(signers, from: source, &engine, &reaction)
         case .authenticationFailed(let host, let reason):
             services.noteFailedAuthentication(from: host, reason, reaction.now)
-        case .archive(let result): engine.receive(result, &reaction)
+        case .archive(let result): engine.receive(archive: result, &reaction)
         case .blob(let result):
-            engine.receive(result, &reaction)
+            engine.blobs.receive(
+                blob: result, knowsArchive: engine.history.knowsArchivedReferences(engine.kernel), &engine.kernel,
+                &reaction)
             gate.noteProgress(now: reaction.now)
         // Only a durable node has a disk.
         case .turnEnded, .disk: break
@@ -275,9 +277,13 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Handles client inputs that were queued during a snapshot merge. While the merge lasts, it handles only those
     /// that exceed the queue's limit; afterwards, as many as the work budget allows.
     private mutating func resumeClients(_ reaction: inout Reaction) {
-        let slice = engine.meter.slice()
-        while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
-            let (input, bytes) = engine.postponesClients ? postponed.evict() : postponed.removeFirst()
+        let slice = engine.kernel.meter.slice()
+        while postponed.isOverfull
+            || !postponed.isEmpty && !engine.transfers.postponesClients(engine.kernel)
+                && !engine.kernel.meter.isOver(slice)
+        {
+            let (input, bytes) =
+                engine.transfers.postponesClients(engine.kernel) ? postponed.evict() : postponed.removeFirst()
             accept(input, bytes.span.bytes, &reaction)
             follow(&reaction)
         }
@@ -288,7 +294,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func react(_ input: Input, _ bytes: RawSpan, inBatch: Bool, _ reaction: inout Reaction) -> Progress
     {
         let start = reaction.effects.count
-        defer { engine.orderReplies(from: start, &reaction) }
+        defer { engine.acks.orderReplies(from: start, &reaction) }
         if inBatch { return reactInBatch(input, bytes, &reaction) }
         reactInFull(input, bytes, &reaction)
         return .unanswered
@@ -299,27 +305,27 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func reactInBatch(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) -> Progress {
         let isDirect = input.isDirect
         if !isDirect || !batch.isBurst { followInBatch(&reaction) }
-        if batch.inputs == 1 { engine.beginBurst() }
+        if batch.inputs == 1 { engine.kernel.beginBurst() }
         batch.add(bytes: bytes.byteCount)
         var id: RequestID?
         if case .request(let request, _, _, _, _) = input { id = request }
-        let (start, heldBefore) = (reaction.effects.count, id.map { engine.heldReplies(to: $0) })
-        let waitingBefore = engine.waitingWrites
+        let (start, heldBefore) = (reaction.effects.count, id.map { engine.acks.heldReplies(to: $0) })
+        let waitingBefore = engine.acks.count
         acceptOrPostpone(input, bytes, &reaction)
         if !isDirect { followInBatch(&reaction) }
         engine.finishInBatch(&reaction)
         guard let id else {
-            return engine.waitingWrites > max(waitingBefore, AckWaits.congestedCount) ? .congested : .unanswered
+            return engine.acks.count > max(waitingBefore, AckWaits.congestedCount) ? .congested : .unanswered
         }
         if let bytes = reaction.bodyBytes(ofReplyTo: id, from: start) { return .answered(bytes: bytes) }
-        return engine.heldReplies(to: id) != heldBefore ? .answered(bytes: 0) : .unanswered
+        return engine.acks.heldReplies(to: id) != heldBefore ? .answered(bytes: 0) : .unanswered
     }
 
     @inline(__always) private mutating func followInBatch(_ reaction: inout Reaction) {
-        guard !engine.notifications.isEmpty else { return }
+        guard !engine.kernel.notifications.isEmpty else { return }
         let stepsBefore = beginBackgroundWork(now: reaction.now)
         follow(&reaction)
-        background.steps += engine.meter.total - stepsBefore
+        background.steps += engine.kernel.meter.total - stepsBefore
     }
 
     /// Handles an input, and does all the work that follows it.
@@ -346,17 +352,17 @@ package struct NodeCore: ~Copyable, Sendable {
         resumeWaitingRequests(&reaction)
         runDueWork(&reaction)
         resumeInputsAndLists(&reaction)
-        if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
+        if let due = engine.kernel.leaveDue, due <= reaction.now, !engine.kernel.isLeaving { leave(&reaction) }
         advanceSessions(&reaction)
         if engine.owesHandover { services.handOver(&engine, &reaction) }
         requestWakeUp(&reaction)
-        background.steps += engine.meter.total - stepsBefore
+        background.steps += engine.kernel.meter.total - stepsBefore
     }
 
     private mutating func acceptOrPostpone(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         // After a stall, peers may have taken over this node's work. It must know that before it handles a request.
-        engine.noteStall(now: reaction.now)
-        engine.meter.begin(allowing: Meter.stepsPerUnit)
+        engine.staleness.noteStall(now: reaction.now, &engine.kernel)
+        engine.kernel.meter.begin(allowing: Meter.stepsPerUnit)
         if !postponesClients || !postpone(input, bytes, now: reaction.now) { accept(input, bytes, &reaction) }
         services.dispatcher.isPaused = !postponed.isEmpty
     }
@@ -364,16 +370,16 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Limits the meter to the steps of background work that remain in this turn. Returns the meter's total so far.
     private mutating func beginBackgroundWork(now: Instant) -> Int {
         if background.turn != now { background = (now, 0) }
-        let total = engine.meter.total
-        engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
+        let total = engine.kernel.meter.total
+        engine.kernel.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
         return total
     }
 
     /// Continues the requests that have waited for their `Hypha-Clock`, for this node to find its cluster, or for
     /// blobs.
     private mutating func resumeWaitingRequests(_ reaction: inout Reaction) {
-        if !engine.postponesClients { respondToWaiters(&reaction) }
-        if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
+        if !engine.transfers.postponesClients(engine.kernel) { respondToWaiters(&reaction) }
+        if !earlyStreams.isEmpty, reaction.now >= engine.kernel.settledAt { openEarlyStreams(&reaction) }
         if let due = gate.wake, due <= reaction.now { openGate(&reaction) }
     }
 
@@ -391,7 +397,7 @@ package struct NodeCore: ~Copyable, Sendable {
             resumeClients(&reaction)
             services.dispatcher.isPaused = !postponed.isEmpty
         }
-        if !earlyLists.isEmpty, !engine.postponesClients { respondToEarlyLists(&reaction) }
+        if !earlyLists.isEmpty, !engine.transfers.postponesClients(engine.kernel) { respondToEarlyLists(&reaction) }
     }
 
     private mutating func advanceSessions(_ reaction: inout Reaction) {
@@ -402,7 +408,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Requests one wake-up for the earliest deadline. Inputs and lists that still wait are checked again in 1 ms.
     private mutating func requestWakeUp(_ reaction: inout Reaction) {
         services.updatePlans(&engine)
-        var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
+        var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.kernel.settledAt)
         if !earlyLists.isEmpty || !postponed.isEmpty {
             wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
         }
@@ -412,13 +418,13 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func openEarlyStreams(_ reaction: inout Reaction) {
         for id in exchange(&earlyStreams, with: []) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
-            respond(kept, id, Engine.UnmetToken(), &reaction)
+            respond(kept, id, UnmetToken(), &reaction)
             follow(&reaction)
         }
     }
 
     private mutating func addEarlyList(_ id: RequestID, round: Int) throws(NodeError) {
-        let (owner, quota) = (engine.currentRequest.caller.owner, Quota(Self.maximumEarly))
+        let (owner, quota) = (engine.kernel.currentRequest.caller.owner, Quota(Self.maximumEarly))
         if let refusal = quota.refusal(to: owner, held: earlyLists.count { $0.owner == owner }, total: earlyLists.count)
         {
             throw .poolIsFull(
@@ -437,7 +443,7 @@ package struct NodeCore: ~Copyable, Sendable {
             respond(
                 id, kept.request, kept.request.traits, kept.credential, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
                 &reaction)
-            if engine.meter.isExhausted { return }
+            if engine.kernel.meter.isExhausted { return }
         }
     }
 
@@ -448,9 +454,9 @@ package struct NodeCore: ~Copyable, Sendable {
     /// indexes, and their background work waits for the next event loop iteration.
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
-        while !engine.notifications.isEmpty {
+        while !engine.kernel.notifications.isEmpty {
             services.updatePlans(&engine)
-            engine.notifications.take(&changes, &occurrences)
+            engine.kernel.notifications.take(&changes, &occurrences)
             var concernsServices = !occurrences.isEmpty
             for change in changes {
                 if services.follow(change, &engine, &reaction) { concernsServices = true }
@@ -460,8 +466,8 @@ package struct NodeCore: ~Copyable, Sendable {
             }
             for occurrence in occurrences { services.notice(occurrence, &engine, &reaction) }
             guard concernsServices else { continue }
-            engine.meter.charge(steps: 8 * (changes.count + occurrences.count))
-            if hasAdvanced, engine.meter.isExhausted {
+            engine.kernel.meter.charge(steps: 8 * (changes.count + occurrences.count))
+            if hasAdvanced, engine.kernel.meter.isExhausted {
                 services.checkConnections(&engine, &reaction)
                 services.postpone(from: reaction.now)
             } else {
@@ -475,7 +481,7 @@ package struct NodeCore: ~Copyable, Sendable {
     package mutating func rebuild(now: Instant, into effects: inout Effects) {
         var reaction = Reaction(now: now, taking: &effects)
         engine.noteEverything()
-        engine.meter.begin(allowing: .max / 2)
+        engine.kernel.meter.begin(allowing: .max / 2)
         follow(&reaction)
         reaction.finish(into: &effects)
     }
@@ -497,17 +503,20 @@ package struct NodeCore: ~Copyable, Sendable {
     ) {
         let traits = request.traits
         let ack = traits.level(for: ack)
-        guard let token, !engine.hasApplied(token) else {
-            return respond(id, request, traits, credential, ack, Engine.UnmetToken(), stage, bytes, &reaction)
+        guard let token, !engine.kernel.hasApplied(token) else {
+            return respond(id, request, traits, credential, ack, UnmetToken(), stage, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
-        defer { engine.currentRequest.caller = .nobody }
+        defer { engine.kernel.currentRequest.caller = .nobody }
         do throws(NodeError) {
             try services.admit(credential, request, bodyBytes: bytes.byteCount, &engine, reaction)
         } catch {
             return refuse(id, request, error, &reaction)
         }
-        switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
+        switch engine.clockWaits.admit(
+            id, traits, after: token, ack, bodyBytes: bytes.byteCount, &engine.acks, &engine.reading, &engine.kernel,
+            &reaction)
+        {
         case .respond(let unmet): respond(id, request, traits, credential, ack, unmet, .afterClock, bytes, &reaction)
         case .wait: waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
         case .refused: return
@@ -516,7 +525,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Responds to the requests whose wait for their `Hypha-Clock` is over.
     private mutating func respondToWaiters(_ reaction: inout Reaction) {
-        while let (id, unmet) = engine.nextWaiter(&reaction) {
+        while let (id, unmet) = engine.clockWaits.nextWaiter(&engine.reading, &engine.kernel, &reaction) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
             respond(kept, id, unmet, &reaction)
             follow(&reaction)
@@ -524,7 +533,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func respond(
-        _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
+        _ kept: Waiting, _ id: RequestID, _ unmet: UnmetToken, _ reaction: inout Reaction
     ) {
         respond(
             id, kept.request, kept.request.traits, kept.credential, kept.ack, unmet, .afterClock, kept.body.span.bytes,
@@ -543,30 +552,33 @@ package struct NodeCore: ~Copyable, Sendable {
 
     private mutating func respond(
         _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ credential: Credential, _ ack: AckLevel,
-        _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
+        _ unmet: UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
-        let (before, firstEffect) = (engine.ownHead, reaction.effects.count)
+        let (before, firstEffect) = (engine.kernel.ownHead, reaction.effects.count)
         var goal: AckWaits.Goal?
         let isWrite = traits.isWrite
-        if isWrite { engine.beginRequest() }
-        let work = engine.meter.beginRequest()
+        if isWrite { engine.kernel.beginRequest() }
+        let work = engine.kernel.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
             try services.admit(
                 credential, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
-            goal = try engine.goal(of: ack)
-            engine.currentRequest.ackLevel = ack
-            if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
+            goal = try engine.acks.goal(of: ack, &engine.kernel)
+            engine.kernel.currentRequest.ackLevel = ack
+            if traits.needsState, !isWrite || !engine.kernel.allows(.read) { try engine.kernel.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 try addEarlyList(id, round: round)
                 waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: [], unmet: unmet)
                 return
             }
-            engine.currentRequest.isHandlingClient = !traits.frees
-            defer { engine.currentRequest.isHandlingClient = false }
+            engine.kernel.currentRequest.isHandlingClient = !traits.frees
+            defer { engine.kernel.currentRequest.isHandlingClient = false }
             do throws(NodeError) {
-                engine.currentRequest.beginWrite()
-                if stage != .plain, isWrite { try engine.admitReferences(in: bytes, now: reaction.now) }
+                engine.kernel.currentRequest.beginWrite()
+                if stage != .plain, isWrite {
+                    try BlobReferences.admit(
+                        in: bytes, now: reaction.now, &engine.quotas, &engine.blobs, &engine.kernel)
+                }
                 if let handler = request.directHandler {
                     try services.run(direct: handler, request.parameters, bytes, for: .request(id), &engine, &reaction)
                 } else {
@@ -575,21 +587,27 @@ package struct NodeCore: ~Copyable, Sendable {
             } catch {
                 throw services.denied(error, engine, reaction)
             }
-            if let error = engine.currentRequest.partialDenial.take() { _ = services.denied(error, engine, reaction) }
+            if let error = engine.kernel.currentRequest.partialDenial.take() {
+                _ = services.denied(error, engine, reaction)
+            }
         } catch {
             if traits.kind == .stream, error.category == .notReady, request.dialect.streamsToBrowsers {
-                if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
+                if reaction.now < engine.kernel.settledAt, !engine.kernel.isLeaving,
+                    earlyStreams.count < Self.maximumEarly
+                {
                     earlyStreams.append(id)
                     waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
                 } else {
-                    engine.postpone(id, error, &reaction)
+                    engine.responses.postpone(id, error, &engine.kernel, &reaction)
                 }
             } else {
                 refuse(id, request, error, &reaction)
             }
         }
-        engine.complete(id, traits, goal, unmet, after: before, firstEffect: firstEffect, &reaction)
-        if isWrite { engine.endRequest(&reaction) }
+        engine.responses.complete(
+            id, traits, goal, unmet, after: before, firstEffect: firstEffect, &engine.acks, &engine.reading,
+            &engine.blobs, &engine.kernel, &reaction)
+        if isWrite { engine.kernel.endRequest(&reaction) }
     }
 
     /// Runs the handler of a request's route.
@@ -606,7 +624,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 var parameters = request.parameters
                 var changed: [UInt8]?
                 if let key = parameters.headers.removeValue(forKey: IdempotencyKey.header) {
-                    let caller = engine.currentRequest.caller
+                    let caller = engine.kernel.currentRequest.caller
                     changed = try IdempotencyKey.body(body, withIDFrom: key, endpoint, parameters, caller)
                     call.hasIdempotencyKey = true
                 }
@@ -625,8 +643,8 @@ package struct NodeCore: ~Copyable, Sendable {
 
     private mutating func refuse(_ id: RequestID, _ request: Request, _ error: NodeError, _ reaction: inout Reaction) {
         let (head, body) = request.dialect.response(to: error)
-        engine.counters.refused += 1
-        engine.noteIfUnreadable(error)
+        engine.kernel.counters.refused += 1
+        engine.kernel.counters.noteIfUnreadable(error)
         reaction.reply(id, head) { $0 += body }
     }
 
@@ -635,30 +653,30 @@ package struct NodeCore: ~Copyable, Sendable {
         _ session: SessionID, _ identity: Credential.Identity, _ ref: [UInt8]?, _ reaction: inout Reaction
     ) {
         guard let old = engine.sessions[session]?.caller else { return }
-        defer { engine.currentRequest.caller = .nobody }
+        defer { engine.kernel.currentRequest.caller = .nobody }
         do throws(NodeError) {
             try services.admit(Credential(old.agent, identity), &engine, reaction)
-            let new = engine.currentRequest.caller
+            let new = engine.kernel.currentRequest.caller
             guard engine.change(session, to: new, &reaction) else { return }
             let name = new.rights.subject
-            engine.send("authenticated", to: session, ref: ref, &reaction) { out in
+            engine.sessions.send("authenticated", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"subject\":")
                 out.append(json: name)
             }
         } catch {
-            engine.counters.refused += 1
-            engine.send("error", to: session, ref: ref, &reaction) { error.appendFields(to: &$0) }
+            engine.kernel.counters.refused += 1
+            engine.sessions.send("error", to: session, ref: ref, &reaction) { error.appendFields(to: &$0) }
         }
     }
 
     /// Authenticates a client that has connected to `/ws`, and opens or refuses its session.
     private mutating func open(_ session: SessionID, _ credential: Credential, _ reaction: inout Reaction) {
-        defer { engine.currentRequest.caller = .nobody }
+        defer { engine.kernel.currentRequest.caller = .nobody }
         do throws(NodeError) {
             try services.admit(credential, &engine, reaction)
             engine.opened(session, .webSocket, agent: credential.agent, &reaction)
         } catch {
-            engine.counters.refused += 1
+            engine.kernel.counters.refused += 1
             // 1008 tells a client that its token is invalid, and 1013 that it should try again.
             let code: UInt16 = error.category == .notReady ? 1_013 : 1_008
             reaction.effects.append(.close(session, code: code, reason: String(error.message.prefix(120))))
@@ -680,13 +698,13 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func lookOnce(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
-        guard !request.traits.isWrite, !request.traits.needsState || engine.allows(.read) else {
+        guard !request.traits.isWrite, !request.traits.needsState || engine.kernel.allows(.read) else {
             return (503, [])
         }
         var effects = Effects()
         var reaction = Reaction(now: now, taking: &effects)
-        engine.currentRequest.caller = .node
-        let work = engine.meter.beginRequest()
+        engine.kernel.currentRequest.caller = .node
+        let work = engine.kernel.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
             try run(request, for: .none, RawSpan(), &reaction)
@@ -705,13 +723,13 @@ package struct NodeCore: ~Copyable, Sendable {
         _ reaction: inout Reaction
     ) {
         // A client can send frames before the server has closed a session that the core refused or ended.
-        guard engine.adoptCaller(of: session) else { return }
-        let work = engine.meter.beginRequest()
+        guard engine.sessions.adoptCaller(of: session, &engine.kernel) else { return }
+        let work = engine.kernel.meter.beginRequest()
         defer {
-            engine.currentRequest.isHandlingClient = false
+            engine.kernel.currentRequest.isHandlingClient = false
             services.endRequest(work, &engine)
         }
-        engine.beginRequest()
+        engine.kernel.beginRequest()
         do throws(NodeError) {
             try services.checkKeptCaller(&engine, reaction)
             try services.charge(bytes: bytes.byteCount, engine, reaction)
@@ -722,19 +740,21 @@ package struct NodeCore: ~Copyable, Sendable {
             if !command.isDirect {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
-            try engine.check(command.signature.needs)
-            engine.currentRequest.beginWrite()
-            engine.currentRequest.isHandlingClient = !command.signature.traits.frees
-            if mayRefer { try engine.admitReferences(in: bytes, now: reaction.now) }
+            try engine.kernel.check(command.signature.needs)
+            engine.kernel.currentRequest.beginWrite()
+            engine.kernel.currentRequest.isHandlingClient = !command.signature.traits.frees
+            if mayRefer {
+                try BlobReferences.admit(in: bytes, now: reaction.now, &engine.quotas, &engine.blobs, &engine.kernel)
+            }
             let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
             try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
         } catch {
-            engine.counters.refused += 1
-            engine.noteIfUnreadable(error)
+            engine.kernel.counters.refused += 1
+            engine.kernel.counters.noteIfUnreadable(error)
             let ref = try? CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
-            engine.send(
+            engine.sessions.send(
                 error: services.denied(error, engine, reaction).json.encoded(), to: session, ref: ref, &reaction)
         }
-        engine.endRequest(&reaction)
+        engine.kernel.endRequest(&reaction)
     }
 }

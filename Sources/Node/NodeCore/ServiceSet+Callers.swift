@@ -27,16 +27,17 @@ extension ServiceSet {
         // Skip routes without authentication, and requests that the router has refused, whose errors reveal no state.
         guard request.needsAuthentication else { return }
         try identify(credential, &engine, reaction)
-        guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
+        guard !engine.kernel.currentRequest.caller.isOperator || engine.kernel.cluster.hasKeys,
+            let endpoint = request.endpoint,
             !endpoint.isHealth
         else { return }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
         let needs = endpoint.needs(request.parameters)
         do throws(NodeError) {
             if !credential.isForStream {
-                try engine.currentRequest.caller.rights.checkAudience(endpoint.audience)
+                try engine.kernel.currentRequest.caller.rights.checkAudience(endpoint.audience)
             }
-            try engine.check(needs)
+            try engine.kernel.check(needs)
         } catch { throw denied(error, engine, reaction) }
     }
 
@@ -46,8 +47,8 @@ extension ServiceSet {
     {
         try identify(credential, &engine, reaction)
         do throws(NodeError) {
-            try engine.currentRequest.caller.rights.checkAudience(nil)
-            try engine.checkIsKnown()
+            try engine.kernel.currentRequest.caller.rights.checkAudience(nil)
+            try engine.kernel.checkIsKnown()
         } catch { throw denied(error, engine, reaction) }
     }
 
@@ -56,20 +57,22 @@ extension ServiceSet {
     @inline(__always) mutating func checkKeptCaller(_ engine: inout Engine, _ reaction: borrowing Reaction)
         throws(NodeError)
     {
-        guard !engine.trustsKeptCallers, let identity = engine.currentRequest.caller.identity else { return }
-        try identify(Credential(engine.currentRequest.caller.agent, identity), &engine, reaction)
+        guard !engine.kernel.trustsKeptCallers, let identity = engine.kernel.currentRequest.caller.identity else {
+            return
+        }
+        try identify(Credential(engine.kernel.currentRequest.caller.agent, identity), &engine, reaction)
     }
 
     private mutating func identify(
         _ credential: Credential, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
         if let verified = credential.verified,
-            engine.isCurrent(verified, in: accessEntry.unobserved.generation, now: reaction.now)
+            engine.kernel.isCurrent(verified, in: accessEntry.unobserved.generation, now: reaction.now)
         {
-            return engine.currentRequest.caller = verified.caller
+            return engine.kernel.currentRequest.caller = verified.caller
         }
-        if let caller = Access.localOperator(credential, anonymous: engine.settings.anonymous) {
-            return engine.currentRequest.caller = caller
+        if let caller = Access.localOperator(credential, anonymous: engine.kernel.settings.anonymous) {
+            return engine.kernel.currentRequest.caller = caller
         }
         // Verifying a credential produces no effects, so a throwaway buffer will do.
         var none = Effects()
@@ -83,7 +86,7 @@ extension ServiceSet {
                 access.service.watchExpiry(of: caller, tx)
                 return caller
             }
-            engine.currentRequest.caller = caller
+            engine.kernel.currentRequest.caller = caller
         } catch {
             if error.category != .notReady { access.service.refusals.note(failed: credential, error, reaction.now) }
             throw error
@@ -92,15 +95,15 @@ extension ServiceSet {
 
     /// Ends the work allowance of a request, and resets the current caller.
     mutating func endRequest(_ work: Meter.Mark, _ engine: inout Engine) {
-        engine.meter.endRequest(work)
-        engine.currentRequest.caller = .nobody
+        engine.kernel.meter.endRequest(work)
+        engine.kernel.currentRequest.caller = .nobody
     }
 
     /// Handles the input of NATS clients, if they are authorised.
     mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        let (subjects, work) = (directory[Subjects.self], engine.meter.beginRequest())
+        let (subjects, work) = (directory[Subjects.self], engine.kernel.meter.beginRequest())
         defer { endRequest(work, &engine) }
         do throws(NodeError) {
             switch input {
@@ -109,12 +112,12 @@ extension ServiceSet {
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
                 guard let caller = subjects.service.caller(of: session) else { return }
-                engine.currentRequest.caller = caller
+                engine.kernel.currentRequest.caller = caller
                 try checkKeptCaller(&engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
                 guard let caller = subjects.service.caller(of: session) else { return }
-                engine.currentRequest.caller = caller
+                engine.kernel.currentRequest.caller = caller
                 try checkKeptCaller(&engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             // These need no check. An adapter's response belongs to a request that was already authorised and charged.
@@ -140,20 +143,20 @@ extension ServiceSet {
     mutating func charge(
         requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        let isOperator = engine.currentRequest.caller.isOperator
-        guard !isOperator || engine.settings.tenant != nil else { return }
+        let isOperator = engine.kernel.currentRequest.caller.isOperator
+        guard !isOperator || engine.kernel.settings.tenant != nil else { return }
         // A busy tenant must not keep the cluster's operator from setting its cap.
-        if isOperator, case .key? = engine.currentRequest.caller.identity { return }
+        if isOperator, case .key? = engine.kernel.currentRequest.caller.identity { return }
         try rates.charge(
-            requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
+            requests: requests, bytes: bytes, to: engine.kernel.currentRequest.caller.rights, now: reaction.now)
         // Charge for parsing the body.
-        if !isOperator { engine.meter.charge(bytes: 4 * bytes) }
+        if !isOperator { engine.kernel.meter.charge(bytes: 4 * bytes) }
     }
 
     /// Records an error in the audit if it denies the current caller access, and returns it.
     mutating func denied(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError {
         guard error.status == 401 || error.status == 403 else { return error }
-        access.refusals.note(denied: engine.currentRequest.caller, error, reaction.now)
+        access.refusals.note(denied: engine.kernel.currentRequest.caller, error, reaction.now)
         return error
     }
 

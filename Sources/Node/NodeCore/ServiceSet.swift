@@ -70,7 +70,7 @@ struct ServiceSet: Sendable {
             let source = source()
             // A node that cannot write refuses the request before it parses the body.
             if case .route(let endpoint, _) = source, endpoint.operation.traits.needsWritable {
-                try engine.checkWritable()
+                try engine.kernel.checkWritable()
             }
             return try dispatcher.start(Job(source, call, body: body), body, &engine, &reaction)
         }
@@ -135,7 +135,7 @@ struct ServiceSet: Sendable {
         checkConnections(&engine, &reaction)
         // If notifications are pending, such as for sessions that the check has just closed, services must get them
         // first. `NodeCore.follow` delivers them and then calls this method again.
-        guard !engine.notifications.hasOccurrences else { return }
+        guard !engine.kernel.notifications.hasOccurrences else { return }
         followLevel(of: engine)
         (postponed, isUnchecked) = (nil, true)
         schedule.wake(directory.takeTouched())
@@ -157,7 +157,7 @@ struct ServiceSet: Sendable {
     /// Responds to the peers that take over keys from this node, unless a service still has to finish a decision.
     func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
         let isHeld = engine.withTransaction(directory, &reaction) { tx in hosts.contains { $0.delaysHandover(tx) } }
-        if !isHeld { engine.handOver(&reaction) }
+        if !isHeld { engine.handover.handOver(&engine.kernel, &reaction) }
     }
 
     /// Asks the services whose state may have changed for their new plans.
@@ -171,7 +171,7 @@ struct ServiceSet: Sendable {
 
     /// Wakes all services if the node's mode allows more or less work than before.
     private mutating func followLevel(of engine: borrowing Engine) {
-        let before = exchange(&level, with: engine.backgroundLevel)
+        let before = exchange(&level, with: engine.kernel.backgroundLevel)
         guard level != before else { return }
         schedule.wake(followers.everyone)
         // The work that the earlier mode has forbidden is due at once.
@@ -183,12 +183,13 @@ struct ServiceSet: Sendable {
     /// Checks the services' invariants, if they have run since the last call and their state is complete.
     mutating func checkInvariants(_ engine: inout Engine, _ reaction: inout Reaction) {
         dispatcher.checkInvariants()
-        guard engine.allows(.read), engine.notifications.isEmpty, exchange(&isUnchecked, with: false) else { return }
-        let meter = engine.meter
+        guard engine.kernel.allows(.read), engine.kernel.notifications.isEmpty, exchange(&isUnchecked, with: false)
+        else { return }
+        let meter = engine.kernel.meter
         meter.unmetered {
             engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.checkInvariants(tx) }
             }
-            guard !directory.hasTouched, !schedule.hasOutdated, level == engine.backgroundLevel else { return }
+            guard !directory.hasTouched, !schedule.hasOutdated, level == engine.kernel.backgroundLevel else { return }
             for number in hosts.indices { checkPlan(of: number) }
             probeNextSleeper(&engine, &reaction)
         }
@@ -206,23 +207,25 @@ struct ServiceSet: Sendable {
         let (host, plan) = (hosts[lastProbed], schedule.plans[lastProbed])
         let isDue = plan.deadline.map { $0 <= reaction.now } ?? false
         guard !schedule.awake.contains(lastProbed), !plan.followsEverything, !isDue else { return }
-        let (head, wakeups) = (engine.lastOwnEntry, engine.notifications.wakeups.count)
+        let (head, wakeups) = (engine.kernel.lastOwnEntry, engine.kernel.notifications.wakeups.count)
         _ = engine.withTransaction(directory, &reaction) { [level] tx in host.advance(at: level, &tx) }
         let effects = reaction.effects
-        precondition(engine.lastOwnEntry == head, "\(host.name) was asleep, but had something to write")
+        precondition(engine.kernel.lastOwnEntry == head, "\(host.name) was asleep, but had something to write")
         precondition(effects.isEmpty, "\(host.name) was asleep, but had the effects \(effects)")
         precondition(
-            engine.notifications.isEmpty && engine.notifications.wakeups.count == wakeups,
+            engine.kernel.notifications.isEmpty && engine.kernel.notifications.wakeups.count == wakeups,
             "\(host.name) was asleep, but had notifications")
         checkPlan(of: lastProbed)
     }
 
     /// The levels of the engine's quotas, and of those that services count themselves.
     func levels(_ engine: borrowing Engine) -> [Level] {
-        let settings = engine.settings
+        let settings = engine.kernel.settings
         // A service's own count replaces the number of its documents.
         let own = hosts.flatMap { $0.levels(settings) }
-        return engine.levels.filter { level in !own.contains { $0.name == level.name } } + own
+        return engine.quotas.levels(engine.learning, engine.blobs, engine.kernel).filter { level in
+            !own.contains { $0.name == level.name }
+        } + own
             + dispatcher.parked.levels
     }
 

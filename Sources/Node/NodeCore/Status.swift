@@ -63,7 +63,7 @@ extension NodeCore {
 
     // MARK: - Health and metrics
 
-    package var readings: Readings { engine.readings(levels: services.levels(engine)) }
+    package var readings: Readings { Readings(levels: services.levels(engine), engine) }
 
     private struct Health: JSONView {
         let engine: EngineHealth, groups: Int, server: ServerStatus?, warnings: [HealthWarning]
@@ -87,7 +87,7 @@ extension NodeCore {
             let server = request.attachment as? ServerStatus
             let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
             let warnings = server?.warnings.visible(
-                to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
+                to: core.engine.kernel.currentRequest.caller, in: core.engine.kernel.settings.tenant)
             let health = Health(
                 engine: engine, groups: core[Queues.self].count, server: server, warnings: warnings ?? [])
             return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
@@ -114,8 +114,8 @@ extension NodeCore {
             for level in levels { out.sample(["limit": level.name], level.used) }
             out.family("limit_size", .gauge, "The size of a limit.")
             for level in levels { out.sample(["limit": level.name], level.limit) }
-            server?.warnings.writeMetrics(in: core.engine.settings.tenant, into: &out)
-            server?.writeMetrics(core.engine.cluster, &out)
+            server?.warnings.writeMetrics(in: core.engine.kernel.settings.tenant, into: &out)
+            server?.writeMetrics(core.engine.kernel.cluster, &out)
             return .ok(Exposition(bytes: out.bytes)).changingHead { $0.namesAccount = true }
         }
     }
@@ -199,7 +199,7 @@ extension NodeCore {
         let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)])
         { (core, page: Page<Name>, _, reaction) -> Response<[AgentPresence]> in
             let names = AgentPresence.names(after: page.cursor, atMost: page.lookahead, core.engine, now: reaction.now)
-            return try page.response(of: names, core.engine.meter, position: \.self) {
+            return try page.response(of: names, core.engine.kernel.meter, position: \.self) {
                 AgentPresence($0, core.engine, now: reaction.now)
             }
         }

@@ -30,7 +30,7 @@ extension NodeCore {
         let show = route(
             .get, "/api/cluster/upgrade", "Show the state of an upgrade", label: "cluster",
             needs: [.read(.cluster, "status")]
-        ) { (core, _: NoInput, _, _) in .ok(UpgradeStatus(core.engine.cluster)) }
+        ) { (core, _: NoInput, _, _) in .ok(UpgradeStatus(core.engine.kernel.cluster)) }
         let finish = route(
             .post, "/api/cluster/upgrade", "Finish an upgrade",
             about: """
@@ -42,11 +42,11 @@ extension NodeCore {
                 409: "A member is unreachable, or runs an earlier release.",
             ], audit: .byHandler(["cluster.upgraded"])
         ) { (core, _: NoInput, _, reaction) -> Response<UpgradeStatus> in
-            if try core.engine.finishUpgrade(&reaction) {
-                let version = core.engine.cluster.version.required
+            if try UpgradeCommand.finish(&core.engine.kernel, &reaction) {
+                let version = core.engine.kernel.cluster.version.required
                 try core.audit("cluster.upgraded", "\(version)", &reaction)
             }
-            return .ok(UpgradeStatus(core.engine.cluster))
+            return .ok(UpgradeStatus(core.engine.kernel.cluster))
         }
         return [show, finish]
     }

@@ -87,8 +87,10 @@ extension NodeCore {
         ) {
             $0.attachment = HostUsage.self
         } _: { (core, query: UsageQuery, request, _) -> Response<NodeUsage> in
-            let (caller, host) = (core.engine.currentRequest.caller, request.attachment as? HostUsage)
-            if let owner = query.owner, owner != caller.owner.name { try core.engine.check([.read(.cluster, "usage")]) }
+            let (caller, host) = (core.engine.kernel.currentRequest.caller, request.attachment as? HostUsage)
+            if let owner = query.owner, owner != caller.owner.name {
+                try core.engine.kernel.check([.read(.cluster, "usage")])
+            }
             let only = caller.may(.read, .cluster, "usage") ? query.owner : caller.owner.name
             let report = UsageReport(core.engine, storeBytes: host?.storeBytes ?? 0)
             let amounts = report.amounts
@@ -97,7 +99,7 @@ extension NodeCore {
                 .sorted(by: UsageRow.isOrdered).prefix(query.largest)
             return .ok(
                 NodeUsage(
-                    node: core.engine.settings.name,
+                    node: core.engine.kernel.settings.name,
                     kinds: UsageRow.rows(report.kinds),
                     owners: owners.map { OwnerUsage(total: $0, kinds: UsageRow.rows(amounts[$0.name] ?? [:])) },
                     ownerCount: amounts.count,

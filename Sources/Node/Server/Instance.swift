@@ -43,7 +43,7 @@ final class Instance {
     func close() {
         blobs.store.close()
         store?.close()
-        (core.engine.settings.marker as? MarkerFile)?.remove()
+        (core.engine.kernel.settings.marker as? MarkerFile)?.remove()
     }
 
     /// Whether the core has had an input since its last `turnEnded`, which commits the writes of a durable node.

@@ -40,7 +40,9 @@ final class LoopbackPresence {
 extension Shell {
     /// Keeps `presence` in step with this node's cluster.
     func announcePresence() {
-        guard case .local = settings.founding, let id = own.core.engine.cluster.id, id != presence?.id else { return }
+        guard case .local = settings.founding, let id = own.core.engine.kernel.cluster.id, id != presence?.id else {
+            return
+        }
         presence = LoopbackPresence(id, member: settings.advertise)
     }
 }

@@ -30,7 +30,7 @@ extension Shell: LinksHandler, DatagramHandler {
         let isNews = loop.now >= strangers[host, default: 0] && strangers.count < 1_024
         if isNews { strangers[host] = loop.now + 600_000_000 }
         let remedy =
-            own.core.engine.cluster.id == nil
+            own.core.engine.kernel.cluster.id == nil
             ? "if this node should join that one, restart it with the key that `hypha key show` prints there (HYPHA_KEY)"
             : "to let it join, give it the key that `hypha key show` prints here"
         log(

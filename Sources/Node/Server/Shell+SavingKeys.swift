@@ -34,7 +34,7 @@ extension Shell {
 
     /// Saves the core's keys if they have changed, and then lets blobs and held jobs use them.
     func saveKeys() {
-        guard let secrets = own.core.engine.cluster.secrets, secrets.trial == nil,
+        guard let secrets = own.core.engine.kernel.cluster.secrets, secrets.trial == nil,
             keyBarrier.saved?.ring != secrets.ring || keyBarrier.saved?.sealing != secrets.sealing
         else { return }
         do throws(Problem) { try KeyStore(directory: directory).save(secrets) } catch {

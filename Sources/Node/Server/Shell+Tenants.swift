@@ -11,7 +11,7 @@ extension Shell {
     /// Starts the cores of new tenants, and lets those of removed ones leave.
     func use(tenants identities: [TenantIdentity]) {
         guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get(),
-            let clusterID = own.core.engine.cluster.id
+            let clusterID = own.core.engine.kernel.cluster.id
         else { return }
         let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
@@ -23,7 +23,7 @@ extension Shell {
             log(.info, "no longer serving the tenant \(identity.name)")
             feed(.leave, to: tenant)
         }
-        let hosts = own.core.engine.hostRoster
+        let hosts = own.core.engine.kernel.hostRoster
         for identity in identities where tenants.instances[identity.id] == nil {
             var settings = settings
             (settings.tenant, settings.replica) = (identity.name, Self.freshReplica())
@@ -33,7 +33,7 @@ extension Shell {
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
             (settings.seeds, settings.hosts) = (peers, hosts)
             settings.inheritsVote = tenants.olderThanVote?.contains(identity.id) == false
-            settings.joins = settings.joins || !peers.isEmpty || own.core.engine.cluster.roster.members.count > 1
+            settings.joins = settings.joins || !peers.isEmpty || own.core.engine.kernel.cluster.roster.members.count > 1
             settings.founding = .shared(clusterID, isFounder: isFounder(of: identity))
             do {
                 guard let number = tenants.freeNumber else {
@@ -57,7 +57,7 @@ extension Shell {
 
     /// Whether this node founds the tenant's cluster, because it has created the tenant or is the only member.
     private func isFounder(of identity: TenantIdentity) -> Bool {
-        let (cluster, me) = (own.core.engine.cluster, own.core.engine.replica)
+        let (cluster, me) = (own.core.engine.kernel.cluster, own.core.engine.kernel.replica)
         return identity.creators.contains { cluster.log.node(of: $0) == me } || cluster.roster.members.count == 1
     }
 
@@ -79,8 +79,10 @@ extension Shell {
 
     /// Passes the cluster's roster to the tenants' cores, if it has changed.
     func announceRoster() {
-        guard !tenants.current.isEmpty, tenants.hosts?.version != own.core.engine.cluster.memberChanges else { return }
-        let hosts = own.core.engine.hostRoster
+        guard !tenants.current.isEmpty, tenants.hosts?.version != own.core.engine.kernel.cluster.memberChanges else {
+            return
+        }
+        let hosts = own.core.engine.kernel.hostRoster
         tenants.hosts = hosts
         for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
     }
@@ -100,10 +102,10 @@ extension Shell {
     func announceUsage() {
         guard !tenants.isEmpty || own.neighbours != (0, 0) else { return }
         let memory = instances.reduce(0) { $0 + $1.core.engine.documentsBytes }
-        let blobs = instances.reduce(0) { $0 + $1.core.engine.blobBytes }
+        let blobs = instances.reduce(0) { $0 + $1.core.engine.blobs.liveBytes }
         for instance in instances {
             let bytes = memory - instance.core.engine.documentsBytes
-            let blobBytes = blobs - instance.core.engine.blobBytes
+            let blobBytes = blobs - instance.core.engine.blobs.liveBytes
             let hasNewMemory = abs(bytes - instance.neighbours.bytes) > settings.documentsBytes / 1_024
             let hasNewBlobs = abs(blobBytes - instance.neighbours.blobBytes) > settings.blobs.totalBytes / 1_024
             guard tenants.isEmpty || hasNewMemory || hasNewBlobs else { continue }
@@ -122,9 +124,9 @@ extension Shell {
 
     /// Keeps `Tenants.olderThanVote` up to date.
     func noteAdmission() {
-        guard own.core.engine.admission == .voter else { return tenants.olderThanVote = nil }
+        guard own.core.engine.kernel.admission == .voter else { return tenants.olderThanVote = nil }
         guard tenants.olderThanVote == nil else { return }
-        tenants.olderThanVote = Set(Access.identities(own.core.engine.documents).map(\.id))
+        tenants.olderThanVote = Set(Access.identities(own.core.engine.kernel.documents).map(\.id))
     }
 
     /// Gives a core the settings that take effect without a restart.
@@ -138,8 +140,8 @@ extension Shell {
 
     /// The addresses of the other nodes. Each also runs the cores of all tenants.
     var peers: [Address] {
-        let members = own.core.engine.cluster.membership.members.filter {
-            $0.isPresent && $0.replica != own.core.engine.replica
+        let members = own.core.engine.kernel.cluster.membership.members.filter {
+            $0.isPresent && $0.replica != own.core.engine.kernel.replica
         }
         return members.map(\.gossip) + knownSeeds.addresses.map { Address($0) }
     }

@@ -194,12 +194,12 @@ final class Shell {
                 end: { [unowned self] in leave("standard input was closed") })
         }
         let addresses = urls.joined(separator: ", ")
-        log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
+        log(.info, "node \(options.name) (\(own.core.engine.kernel.replica)) serves \(addresses), gossip on \(bound)")
         log(.info, options.data.isEmpty ? "its data is only in memory" : "its data is in \(options.data)")
         if options.isSafeMode {
             log(.warning, "safe mode: this node makes no decisions until it starts without --safe-mode")
         }
-        if own.core.engine.cluster.id == nil, options.founding == .onRequest, options.join.isEmpty,
+        if own.core.engine.kernel.cluster.id == nil, options.founding == .onRequest, options.join.isEmpty,
             options.clusterSize == 1
         {
             let data = found.secrets == nil || options.data.isEmpty ? "" : " --data \(shellQuoted(options.data))"
@@ -248,7 +248,7 @@ final class Shell {
     func useLinkKeys() {
         guard let secrets = certificates.secrets else { return }
         let more = tenants.instances.flatMap { realm, tenant in
-            Self.linkKeys(tenant.core.engine.cluster.secrets ?? secrets, realm: realm)
+            Self.linkKeys(tenant.core.engine.kernel.cluster.secrets ?? secrets, realm: realm)
         }
         links.use(Self.linkKeys(secrets) + more, isOptional: secrets.isOptional)
     }
@@ -384,7 +384,7 @@ final class Shell {
     /// A first node creates its keyset in its first tick, but `Effect.keys` waits for a commit. Until then, the node would
     /// be healthy, and give clients an authority that is about to end.
     private func useFirstKeyset() {
-        guard certificates.secrets?.ring.keyset == nil, let secrets = own.core.engine.cluster.secrets,
+        guard certificates.secrets?.ring.keyset == nil, let secrets = own.core.engine.kernel.cluster.secrets,
             secrets.ring.keyset != nil
         else { return }
         saveKeys()
@@ -527,13 +527,14 @@ final class Shell {
         let type = request.endpoint?.operation.attachment
         if type == KeyMaterial.self {
             let documents = tenants.current.compactMapValues { tenants.instances[$0.id] }.mapValues {
-                $0.core.engine.documents
+                $0.core.engine.kernel.documents
             }
             return KeyMaterial(SystemCipher.randomBytes(36), tenants: documents) { $0.fingerprint }
         }
         if type == HostUsage.self { return usage(around: instance) }
         if type == NewToken.self {
-            return try? CredentialReader.draw(own.core.engine.cluster.secrets?.fingerprint, tenant: instance.tenant)
+            return try? CredentialReader.draw(
+                own.core.engine.kernel.cluster.secrets?.fingerprint, tenant: instance.tenant)
         }
         if loop.now >= warnings.allowed { checkWarnings() }
         let metrics = ServerMetrics(
@@ -547,20 +548,22 @@ final class Shell {
     /// The URLs of the members that have been away for so long that they are only on the roster, and whose pages may still
     /// use this node. Another machine may have taken such an address, so a cluster with a key trusts it only with TLS.
     private var trustedAbsentURLs: [String] {
-        let hasKey = own.core.engine.cluster.secrets != nil
-        return own.core.engine.cluster.membership.absentMembers
-            .filter { !own.core.engine.cluster.removed.contains($0.replica) }
+        let hasKey = own.core.engine.kernel.cluster.secrets != nil
+        return own.core.engine.kernel.cluster.membership.absentMembers
+            .filter { !own.core.engine.kernel.cluster.removed.contains($0.replica) }
             .compactMap(\.url).filter { !hasKey || $0.hasPrefix("https://") }
     }
 
     /// Notifies the client side and the tenants' cores when the set of nodes has changed.
     private func announceMembers() {
-        let now = own.core.engine.cluster.membership.members.compactMap(\.url)
+        let now = own.core.engine.kernel.cluster.membership.members.compactMap(\.url)
         clients.members = now + trustedAbsentURLs
         if now != members {
             members = now
             let before = certificates.constraints
-            certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
+            certificates.members = own.core.engine.kernel.cluster.membership.members.map {
+                (name: $0.name, url: $0.url)
+            }
             if certificates.constraints != before { publishAuthorities() }
         }
         let addresses = pubSubAddress.isEmpty ? [] : own.core.natsAddresses
@@ -570,7 +573,10 @@ final class Shell {
         }
         guard !tenants.isEmpty else { return }
         for tenant in tenants.instances.values {
-            for node in tenant.core.engine.missedRemovals(at: own.core.engine) { feed(.removed(node), to: tenant) }
+            let missed = tenant.core.engine.removalState.missedRemovals(
+                at: own.core.engine.removalState, removed: own.core.engine.kernel.cluster.removed,
+                tenant.core.engine.handover, tenant.core.engine.kernel)
+            for node in missed { feed(.removed(node), to: tenant) }
         }
         let peers = peers
         guard peers != announcedPeers else { return }

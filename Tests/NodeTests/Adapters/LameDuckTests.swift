@@ -11,12 +11,12 @@ struct LameDuckTests {
 
     /// Links two nodes that accept NATS clients, and connects client 1 to node 0.
     init() {
-        for i in 0..<2 { world.tamper(i) { $0.engine.settings.pubSubAddress = "10.0.0.\(i + 1):4222" } }
+        for i in 0..<2 { world.tamper(i) { $0.engine.kernel.settings.pubSubAddress = "10.0.0.\(i + 1):4222" } }
         world.link(0, 1)
         world.connect(1, at: 0) { $0.wantsUpdates = true }
     }
 
-    private var isLeaving: Bool { world.nodes[0].engine.isLeaving }
+    private var isLeaving: Bool { world.nodes[0].engine.kernel.isLeaving }
 
     private mutating func leave(_ i: Int) {
         world.feed(.leave, [], to: i)

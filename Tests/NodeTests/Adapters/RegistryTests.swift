@@ -76,9 +76,9 @@ struct RegistryTests {
         #expect(first.status == 200 && !first.stamp.isEmpty)
         for laterMs: UInt64 in [1, 9_999, 10_000] {
             world.pass(milliseconds: laterMs)
-            let before = world.nodes[0].engine.cluster.log.end
+            let before = world.nodes[0].engine.kernel.cluster.log.end
             let response = world.send(0, .post("/compat/registry/agents/w/heartbeat"))
-            #expect(response.status == 200 && world.nodes[0].engine.cluster.log.end == before)
+            #expect(response.status == 200 && world.nodes[0].engine.kernel.cluster.log.end == before)
             #expect(response.stamp.isEmpty)
         }
         #expect(world.send(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.123Z""#))

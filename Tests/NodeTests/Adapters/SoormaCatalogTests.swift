@@ -58,8 +58,9 @@ struct SoormaCatalogTests {
         #expect(events(1, name: "a", topic: "business-facts").isEmpty && events(1, name: "c").isEmpty)
         #expect(world.soorma(1, .events(name: "a", topic: nil)).text.contains(#""description":"""#))
         // Registering an identical definition writes nothing; a changed one does.
-        let before = world.nodes[1].engine.cluster.log.end
-        #expect(event(1, #"{"event":\#(said)}"#).status == 200 && world.nodes[1].engine.cluster.log.end == before)
+        let before = world.nodes[1].engine.kernel.cluster.log.end
+        #expect(
+            event(1, #"{"event":\#(said)}"#).status == 200 && world.nodes[1].engine.kernel.cluster.log.end == before)
         #expect(!event(1, #"{"event":{"eventName":"a","topic":"plan-events"}}"#).stamp.isEmpty)
         world.deliver()
         #expect(events(0, topic: "plan-events") == ["a"] && events(0, topic: "task-events") == ["a"])
@@ -92,9 +93,9 @@ struct SoormaCatalogTests {
     mutating func again() {
         _ = schema(0, Self.version("1", owner: #""w""#))
         world.pass(milliseconds: 1_000)
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         #expect(schema(0, Self.version("1", owner: #""w""#)).status == 200)
-        #expect(world.nodes[0].engine.cluster.log.end == before)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before)
         #expect(schemas(0, owner: "w") == ["s@1"])
         #expect(schema(0, Self.version("1", owner: #""v""#)).status == 200)
         let shown = world.soorma(0, .schema(name: "s")).object
@@ -125,7 +126,7 @@ struct SoormaCatalogTests {
     @Test("At a limit new entries are refused with 507 and counted, and existing ones can still change")
     mutating func bounds() {
         world.tamper(0) {
-            $0.engine.settings.countLimits = ["event_types": 1, "schemas": 1]
+            $0.engine.kernel.settings.countLimits = ["event_types": 1, "schemas": 1]
             $0.services.directory[SoormaRegistry.self].service.schemas.maximumVariants = 2
         }
         _ = event(0, #"{"eventName":"a","topic":"t"}"#)

@@ -293,7 +293,7 @@ struct SoormaMemoryTests {
 
         world.tamper(0) { node in
             node.services.directory[SoormaMemory.self].service.index.maximumKeys = 2
-            node.engine.settings.countLimits = ["working_memories": 1, "plans": 1, "plan_contexts": 1]
+            node.engine.kernel.settings.countLimits = ["working_memories": 1, "plans": 1, "plan_contexts": 1]
         }
         for key in ["a", "b", "a"] {
             #expect(world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":"\#(key)"}"#).status == 200)

@@ -192,12 +192,12 @@ struct SoormaRecallTests {
 
     @Test("At the limits new entries are refused, and existing ones can be changed")
     mutating func bounds() {
-        world.tamper(0) { $0.engine.settings.countLimits["knowledge_entries"] = 3 }
+        world.tamper(0) { $0.engine.kernel.settings.countLimits["knowledge_entries"] = 3 }
         for name in ["a", "b", "c"] { _ = world.learn(0, name) }
         _ = world.query(0, "a")
         #expect(world.learn(0, "d").status == 507 && world.learn(0, "a", #","source":"s""#).status == 200)
         #expect(world.metric(0, #"limit_refused_total{limit="knowledge_entries"}"#) == 1)
-        world.tamper(0) { $0.engine.settings.countLimits["knowledge_entries"] = 9 }
+        world.tamper(0) { $0.engine.kernel.settings.countLimits["knowledge_entries"] = 9 }
         world.tamper(0) {
             $0.services.directory[SoormaMemory.self].service.searchable.maximumVectorBytes = VectorIndex.bytes(3) * 2
         }
@@ -341,7 +341,7 @@ struct SoormaRecallTests {
         let long = String(repeating: "/", count: 1_000)
         #expect(world.log(0, "a", agent: long, as: long).status == 422)
         world.tamper(0) {
-            $0.engine.settings.countLimits["conversations"] = 2
+            $0.engine.kernel.settings.countLimits["conversations"] = 2
         }
         #expect(world.log(0, "a", agent: "b2").status == 200 && world.log(0, "a", agent: "b3").status == 507)
         #expect(world.log(0, "a", agent: "b2").status == 200)

@@ -185,10 +185,10 @@ struct SoormaRegistryTests {
         _ = register(0, Self.agent)
         for (laterMs, isWritten) in [(9_999, true), (1, false), (9_998, false), (1, false)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
-            let before = world.nodes[0].engine.cluster.log.end
+            let before = world.nodes[0].engine.kernel.cluster.log.end
             let response = world.soorma(0, .heartbeat(agent: "w"))
             #expect(response.status == 200 && response.text.contains(#""agentId":"w","success":true"#))
-            #expect((world.nodes[0].engine.cluster.log.end > before) == isWritten)
+            #expect((world.nodes[0].engine.kernel.cluster.log.end > before) == isWritten)
         }
         #expect(world.send(0, .get("/api/agents/w")).text.contains(#""last_seen_at":"2025-02-19T21:20:50.122Z""#))
     }

@@ -133,7 +133,8 @@ struct SoormaTaskContextTests {
         #expect(before["createdAt"] as? String == after["createdAt"] as? String)
         #expect(before["updatedAt"] as? String != after["updatedAt"] as? String)
         #expect(
-            world.nodes[1].engine.documents.field("eventType", of: "task-context/\(Tenancy.defaultTenant)/t")?.stamp
+            world.nodes[1].engine.kernel.documents.field("eventType", of: "task-context/\(Tenancy.defaultTenant)/t")?
+                .stamp
                 .replica
                 .rawValue == 0xa1)
     }
@@ -294,7 +295,7 @@ struct SoormaTaskContextTests {
             let body = #"{"state":{"long\#(i)":"\#(long.dropLast(100))"}}"#
             #expect(world.soorma(0, .updateTaskContext("t"), body).status == (i < 1 ? 200 : 413))
         }
-        world.tamper(0) { $0.engine.settings.countLimits["task_contexts"] = 2 }
+        world.tamper(0) { $0.engine.kernel.settings.countLimits["task_contexts"] = 2 }
         #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
         let full = world.soorma(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
         #expect(full.status == 507 && full.message.contains("delete unused ones"))

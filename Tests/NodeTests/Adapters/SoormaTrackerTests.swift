@@ -216,9 +216,9 @@ struct SoormaTrackerTests {
         world.link(0, 1)
         let body = #"{"plan_id":"p","agent_id":"pl","goal":"g","tasks":[{"n":1},{"n":2}],"metadata":{"m":1}}"#
         #expect(world.soorma(0, .startPlan, body).text == #"{"plan_id":"p","success":true}"#)
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         #expect(world.soorma(0, .startPlan, body).status == 200)
-        #expect(world.nodes[0].engine.cluster.log.end == before, "nothing new is no write")
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before, "nothing new is no write")
         func report(_ task: String, _ status: String, _ progress: String) -> String {
             #"{"task_id":"\#(task)","status":"\#(status)","progress":\#(progress),"message":null,"data":{"k":1}}"#
         }
@@ -249,7 +249,7 @@ struct SoormaTrackerTests {
         for body in [#"{"status":"x"}"#, #"{"task_id":"t"}"#, #"{"task_id":"t","status":"x","progress":2}"#] {
             #expect(world.soorma(0, .progress(plan: "p"), body).status == 422)
         }
-        world.tamper(0) { $0.engine.settings.countLimits = ["plans": 1, "plan_contexts": 1] }
+        world.tamper(0) { $0.engine.kernel.settings.countLimits = ["plans": 1, "plan_contexts": 1] }
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"p"}"#).status == 200)
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"q"}"#).status == 507)
         #expect(world.soorma(0, .startPlan, #"{"plan_id":"p","goal":"g"}"#).status == 200)

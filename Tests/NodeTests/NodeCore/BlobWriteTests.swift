@@ -102,7 +102,7 @@ struct BlobWriteTests {
         #expect(world.responses(0).isEmpty)
         #expect(world.responses(0, to: 8).map(\.status) == [201])
         if arrives { finishTransfers() }
-        world.run(milliseconds: world.nodes[0].engine.settings.ackTimeoutMs + 10_000)
+        world.run(milliseconds: world.nodes[0].engine.kernel.settings.ackTimeoutMs + 10_000)
         #expect(world.responses(0).map(\.status) == [arrives ? 201 : 504])
         #expect(world.nodes.map { $0.engine.blobs.copies.isIdle } == [true, true])
     }
@@ -111,9 +111,9 @@ struct BlobWriteTests {
     mutating func departure() {
         world.feed(.leave, [], to: 0)
         world.run(milliseconds: 1_000)
-        #expect(world.nodes.map { $0.engine.isLeaving } == [false, false])
+        #expect(world.nodes.map { $0.engine.kernel.isLeaving } == [false, false])
         finishTransfers()
-        #expect(world.nodes.map { $0.engine.isLeaving } == [true, false])
+        #expect(world.nodes.map { $0.engine.kernel.isLeaving } == [true, false])
     }
 
     @Test("One node stays healthy while both copy the blobs of a partition")

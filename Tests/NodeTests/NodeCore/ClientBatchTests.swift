@@ -58,7 +58,7 @@ struct ClientBatchTests {
         #expect(batch.responses(0).map { [$0.text, $0.clock] } == single.responses(0).map { [$0.text, $0.clock] })
         #expect(batch.received == single.received)
         // The digest covers the marks that join the entries of one request.
-        #expect(batch.nodes[1].engine.cluster.log.digest == single.nodes[0].engine.cluster.log.digest)
+        #expect(batch.nodes[1].engine.kernel.cluster.log.digest == single.nodes[0].engine.kernel.cluster.log.digest)
     }
 
     @Test("go to a peer in one frame after the first, up to the limit of a batch")
@@ -118,7 +118,9 @@ struct ClientBatchTests {
         var world = Self.pair()
         world.silent = [1]
         let (id, unknown) = (RequestID(7), CompactVector(ReplicaID(0xabab), sequence: 1))
-        world.tamper(0) { ($0.engine.settings.clockWaitMs, $0.engine.settings.ackTimeoutMs) = (100, 1_000) }
+        world.tamper(0) {
+            ($0.engine.kernel.settings.clockWaitMs, $0.engine.kernel.settings.ackTimeoutMs) = (100, 1_000)
+        }
         world.feed(
             batch: [
                 (.request(id, .post("/api/events"), by: .local, ack: .memory(2)), Self.event(1)),
@@ -152,9 +154,9 @@ struct ClientBatchTests {
         var world = NodeWorld(logBytes: 4 << 10)
         Self.post((1...100).map { Self.event($0) }, in: &world)
         Self.post(["{", "{"], in: &world)
-        #expect(world.nodes[0].engine.cluster.log.start > 0)
+        #expect(world.nodes[0].engine.kernel.cluster.log.start > 0)
         let listed = world.send(0, .get("/api/events/scope/s?limit=1000")).list
-        #expect(listed.count == world.nodes[0].engine.entryCount)
+        #expect(listed.count == world.nodes[0].engine.kernel.entryCount)
     }
 
     @Test("all reach the peer's subscribers, even if the log keeps less than the batch")

@@ -22,7 +22,7 @@ struct CoordinatorChangeTests {
 
     /// A name for which node 1 has the highest weight, and node 0 the next.
     private func name(_ key: (String) -> String) throws -> String {
-        let ids = world.nodes.map { $0.engine.replica }
+        let ids = world.nodes.map { $0.engine.kernel.replica }
         let found = (0..<200).map { "k\($0)" }.first { name in
             let bytes = Array(key(name).utf8)
             let hash = XXH64.hash(bytes.span.bytes)
@@ -78,7 +78,7 @@ struct CoordinatorChangeTests {
         #expect(status(of: write, at: 0) == 200)
         world.fullDisks = []
         world.run(milliseconds: 1_500)
-        #expect(!world.nodes[1].engine.cluster.membership.me.isImpaired)
+        #expect(!world.nodes[1].engine.kernel.cluster.membership.me.isImpaired)
         #expect(status(of: write, at: 1) == nil)
         #expect(statusAfterSilence(at: 1) == 412)
     }

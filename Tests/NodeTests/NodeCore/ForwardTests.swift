@@ -67,12 +67,14 @@ struct ForwardTests {
         let response = world.responses(0).last
         #expect(response?.status == 200 && response?.object["assigned_to"] as? [String] == ["ada"])
         #expect(response?.object["decided_by"] as? String == "n1")
-        #expect(world.nodes[0].engine.documents.hash == world.nodes[1].engine.documents.hash, "read here, too")
+        #expect(
+            world.nodes[0].engine.kernel.documents.hash == world.nodes[1].engine.kernel.documents.hash, "read here, too"
+        )
         let head = world.written(1)
         var place: [UInt8] = []
-        CompactVector.encode(world.nodes[1].engine.replica, sequence: head, into: &place)
+        CompactVector.encode(world.nodes[1].engine.kernel.replica, sequence: head, into: &place)
         #expect(response?.clock == String(decoding: place, as: UTF8.self))
-        #expect(response?.stamp.hasSuffix("\(world.nodes[1].engine.replica)") == true)
+        #expect(response?.stamp.hasSuffix("\(world.nodes[1].engine.kernel.replica)") == true)
         // The acknowledgement level applies to the coordinator's decision. An error response carries no clock.
         #expect(world.write(0, as: 9, .post("/api/tasks/t/claim"), "mem:2", claim("ada")) == nil)
         for _ in 0..<100 where world.responses(0, to: 9).isEmpty { world.run(milliseconds: 20) }
@@ -95,7 +97,7 @@ struct ForwardTests {
         _ = world.postTask(0, #""strict":true,"lease_ms":2000"#)
         let claimed = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
         try #require(claimed.status == 200)
-        for i in 0..<3 { world.tamper(i) { $0.engine.settings.isSafeMode = true } }
+        for i in 0..<3 { world.tamper(i) { $0.engine.kernel.settings.isSafeMode = true } }
         world.run(milliseconds: 10_000)
         for i in 0..<3 { #expect(world.nodes[i].engine.lease.lastUse == nil, "nothing renews the lease") }
         #expect(world.taskResponse(receiver, .post("/api/tasks/t/\(verb)"), finish("ada", claimed)).status == 200)
@@ -181,7 +183,7 @@ struct ForwardTests {
             let task = world.send(i, .get("/api/tasks/t"))
             #expect(task.object["assigned_to"] as? [String] == ["ada"], "\(task.text)")
         }
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
         let events = world.send(1, .get("/api/events/topic/hypha.tasks?limit=50")).list
         let revoked = events.filter { $0["type"] as? String == "TaskRevoked" }
         #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agent_id"] as? String == "bob")
@@ -201,7 +203,7 @@ struct ForwardTests {
         // n0 believes that n1 is the coordinator.
         world.receive(
             .forwarding(.post("/api/tasks/t/claim"), claim("ada"), as: 77), at: 1,
-            from: world.nodes[0].engine.replica)
+            from: world.nodes[0].engine.kernel.replica)
         world.deliver()
         #expect(world.metric(1, "forward_turned_away_total") == 1 && world.metric(1, "forwards_total") == 0)
         #expect(world.send(2, .get("/api/tasks/t")).object["status"] as? String == "open")
@@ -245,7 +247,7 @@ struct ForwardTests {
         let response = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(response.status == 200, "\(response.text)")
         world.run(milliseconds: 2_000)
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("Requests beyond the waiting limit are refused before they are forwarded")
@@ -373,7 +375,7 @@ struct ForwardTests {
         world.silent = [1]
         _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"))
         let waiting = world.nodes[0].core.services.dispatcher.forwarded.numbers
-        let (number, peer) = (try #require(waiting.first), world.nodes[1].engine.replica)
+        let (number, peer) = (try #require(waiting.first), world.nodes[1].engine.kernel.replica)
         world.receive(.decision(number, success, head: nil), at: 0, from: ReplicaID(0xbad))
         world.receive(.decision(number + 1, success, head: nil), at: 0, from: peer)
         world.tick(0)
@@ -387,14 +389,15 @@ struct ForwardTests {
     func laterRoute() {
         var world = pair()
         let before = world.metric(1, "forward_decided_total")
-        world.receive(.forwarding(.post("/api/nothing"), "{}", as: 1), at: 1, from: world.nodes[0].engine.replica)
+        world.receive(
+            .forwarding(.post("/api/nothing"), "{}", as: 1), at: 1, from: world.nodes[0].engine.kernel.replica)
         #expect(world.metric(1, "forward_decided_total") != before)
     }
 
     @Test("A peer cannot run a route that is unknown or has no coordinator")
     func uncoordinated() {
         var world = pair()
-        let (peer, before) = (world.nodes[0].engine.replica, world.written(1))
+        let (peer, before) = (world.nodes[0].engine.kernel.replica, world.written(1))
         let requests: [Request] = [
             .post("/api/nothing"), .post("/api/graph/nodes"), .post("/api/events"), .get("/health"),
         ]

@@ -28,12 +28,16 @@ extension NodeWorld {
         }
     }
 
-    fileprivate func roster(at i: Int) -> [String] { nodes[i].engine.cluster.roster.members.map(\.name).sorted() }
+    fileprivate func roster(at i: Int) -> [String] {
+        nodes[i].engine.kernel.cluster.roster.members.map(\.name).sorted()
+    }
 
     /// Whether, as node `i` sees it, a node coordinates any of 50 keys that prefer it.
     fileprivate func coordinates(_ node: Int, at i: Int) -> Bool {
-        let id = nodes[node].engine.replica
-        return (0..<50).contains { nodes[i].engine.coordinator(of: [UInt8($0)], preferred: id) == id }
+        let id = nodes[node].engine.kernel.replica
+        return (0..<50).contains {
+            nodes[i].engine.handover.coordinator(of: [UInt8($0)], preferred: id, nodes[i].engine.kernel) == id
+        }
     }
 }
 
@@ -44,9 +48,9 @@ struct HealthTests {
         var world = try NodeWorld.three()
         world.cutOff = [2]
         world.run(milliseconds: 45_000)
-        #expect(world.nodes[2].engine.cluster.membership.members.count == 1)
-        #expect(world.nodes[2].engine.majority == Majority(reachable: 1, needed: 2))
-        #expect(world.nodes[0].engine.majority == Majority(reachable: 2, needed: 2))
+        #expect(world.nodes[2].engine.kernel.cluster.membership.members.count == 1)
+        #expect(world.nodes[2].engine.kernel.majority == Majority(reachable: 1, needed: 2))
+        #expect(world.nodes[0].engine.kernel.majority == Majority(reachable: 2, needed: 2))
         #expect(world.health() == ["200 ok", "200 ok", "200 ok"])
     }
 
@@ -84,7 +88,7 @@ struct HealthTests {
         world.cutOff = []
         for _ in 0..<1_000 {
             world.run(milliseconds: 20)
-            try #require(!world.nodes[0].engine.isRemoved && world.roster(at: 1).count == 3)
+            try #require(!world.nodes[0].engine.kernel.isRemoved && world.roster(at: 1).count == 3)
         }
         #expect(world.roster(at: 2) == ["n0", "n1", "n2"])
     }

@@ -87,7 +87,7 @@ struct MetricsTests {
         #expect(world.send(0, .post("/compat/registry/agents/ada/heartbeat")).status == 200)
         #expect(world.send(0, #"{"sender":"ada","receiver":"ada","message_type":"note","content":1}"#).status == 201)
         world.run(milliseconds: 301_000)
-        let measured = everything(world.nodes[0].engine.cluster.mesh.linkIDs)
+        let measured = everything(world.nodes[0].engine.kernel.cluster.mesh.linkIDs)
         let linked = shown(world.send(0, .get("/metrics").attaching(measured)).text)
         store.feed(.request(RequestID(900), .get("/metrics").attaching(everything([])), by: .local))
         let durable = shown(try #require(store.replies.last?.text))
@@ -195,11 +195,11 @@ struct MetricsTests {
         store.isPrompt = false
         store.feed(.request(RequestID(1), .post("/api/events"), by: .local), anyEvent)
         store.feed(.turnEnded)
-        let before = try #require(store.node.engine.wal?.counters)
+        let before = try #require(store.node.engine.kernel.wal?.counters)
         store.now = store.now.advanced(milliseconds: 7)
         let size = try #require(store.jobs.first?.bytes.count)
         while !store.jobs.isEmpty { store.work() }
-        let after = try #require(store.node.engine.wal?.counters)
+        let after = try #require(store.node.engine.kernel.wal?.counters)
         #expect(after.commitTimes.count == before.commitTimes.count + 1)
         #expect(after.commitTimes.sum == before.commitTimes.sum + 7_000)
         #expect(after.commitSizes.sum == before.commitSizes.sum + UInt64(size))
@@ -212,14 +212,14 @@ struct MetricsTests {
         world.now = world.now.advanced(milliseconds: 30)
         world.deliver()
         #expect(world.responses(0).map(\.status) == [201])
-        let reached = world.nodes[0].engine.counters.ackWait
+        let reached = world.nodes[0].engine.kernel.counters.ackWait
         #expect(reached.count == 1 && reached.sum == 30_000)
 
         world.silent = [1]
         #expect(world.write(0, as: 8, "mem:2") == nil)
         world.tick(0, afterMs: 5_000)
         #expect(world.responses(0, to: 8).map(\.status) == [504])
-        let both = world.nodes[0].engine.counters.ackWait
+        let both = world.nodes[0].engine.kernel.counters.ackWait
         #expect(both.count == 2 && both.sum == 5_030_000)
     }
 
@@ -228,7 +228,7 @@ struct MetricsTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         world.silent = [0]
-        let clock = CompactVector(world.nodes[0].engine.replica, sequence: 1)
+        let clock = CompactVector(world.nodes[0].engine.kernel.replica, sequence: 1)
         _ = world.post(0, anyEvent)
         world.feed(.request(RequestID(7), .get("/api/events?limit=1"), by: .local, after: clock), [], to: 1)
         #expect(world.responses(1).isEmpty)
@@ -236,7 +236,7 @@ struct MetricsTests {
         world.silent = []
         world.deliver()
         #expect(world.responses(1).map(\.status) == [200])
-        let waited = world.nodes[1].engine.counters.clockWait
+        let waited = world.nodes[1].engine.kernel.counters.clockWait
         #expect(waited.count == 1 && waited.sum == 40_000)
     }
 }

@@ -46,12 +46,12 @@ extension NodeMode {
 
     fileprivate func set(_ isOn: Bool, _ engine: inout Engine) {
         switch self {
-        case .leaving: engine.departure = isOn ? .leaving : .staying
-        case .removed: engine.cluster.removed = isOn ? [engine.replica] : []
-        case .lockedOut: engine.cluster.isLockedOut = isOn
-        case .catchingUp: (engine.staleness.until, engine.staleness.refusesReads) = (nil, isOn)
-        case .safe: engine.settings.isSafeMode = isOn
-        case .stale: (engine.staleness.until, engine.staleness.isStale) = (nil, isOn)
+        case .leaving: engine.kernel.departure = isOn ? .leaving : .staying
+        case .removed: engine.kernel.cluster.removed = isOn ? [engine.kernel.replica] : []
+        case .lockedOut: engine.kernel.cluster.isLockedOut = isOn
+        case .catchingUp: (engine.staleness, engine.kernel.conditions.refusesReads) = (Staleness(until: nil), isOn)
+        case .safe: engine.kernel.settings.isSafeMode = isOn
+        case .stale: (engine.staleness, engine.kernel.conditions.isStale) = (Staleness(until: nil), isOn)
         default: Issue.record("\(self) cannot be switched")
         }
     }
@@ -89,8 +89,8 @@ struct NodeModeTests {
             let modes = NodeMode.switchable.enumerated().filter { bits >> $0.offset & 1 == 1 }.map(\.element)
             world.tamper(0) { core in
                 for mode in modes { mode.set(true, &core.engine) }
-                let (shown, isWritable) = (core.engine.mode, (try? core.engine.checkWritable()) != nil)
-                let allowed = NodeMode.Activity.allCases.filter { core.engine.allows($0) }
+                let (shown, isWritable) = (core.engine.kernel.mode, (try? core.engine.kernel.checkWritable()) != nil)
+                let allowed = NodeMode.Activity.allCases.filter { core.engine.kernel.allows($0) }
                 for mode in modes { mode.set(false, &core.engine) }
                 #expect(shown == modes.first ?? .active)
                 #expect(

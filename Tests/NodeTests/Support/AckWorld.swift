@@ -36,7 +36,9 @@ extension NodeWorld {
     }
 
     /// The sequence number of the last entry in the node's own log.
-    func written(_ i: Int) -> UInt64 { nodes[i].engine.cluster.log.head(of: nodes[i].engine.cluster.log.me) }
+    func written(_ i: Int) -> UInt64 {
+        nodes[i].engine.kernel.cluster.log.head(of: nodes[i].engine.kernel.cluster.log.me)
+    }
 }
 
 extension CompactVector {

@@ -59,7 +59,9 @@ extension NodeWorld {
     }
 
     /// The key of the documents of the chat `c`.
-    func chatKey(at i: Int = 0) -> Name { ChatIdentity.holder(of: "c", in: nodes[i].engine.documents)?.key ?? "" }
+    func chatKey(at i: Int = 0) -> Name {
+        ChatIdentity.holder(of: "c", in: nodes[i].engine.kernel.documents)?.key ?? ""
+    }
 
     /// Creates a group chat of these agents. The first one is the owner.
     @discardableResult

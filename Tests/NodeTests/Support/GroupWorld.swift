@@ -37,7 +37,7 @@ struct GroupWorld {
         for _ in 0..<nodes { world.add(replication: replication, profile: .fast) }
         seen = Array(repeating: 0, count: nodes)
         run(3_000)
-        for i in 0..<nodes { #expect(world.nodes[i].engine.cluster.mesh.linkedPeers.count == nodes - 1) }
+        for i in 0..<nodes { #expect(world.nodes[i].engine.kernel.cluster.mesh.linkedPeers.count == nodes - 1) }
     }
 
     static let topic = #"{"topic":"work.>"}"#

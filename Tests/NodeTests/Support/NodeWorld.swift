@@ -105,7 +105,7 @@ final class RunningNode {
     }
 
     var engine: Engine { _read { yield core.engine } }
-    var isCatchingUp: Bool { !core.engine.allows(.read) }
+    var isCatchingUp: Bool { !core.engine.kernel.allows(.read) }
 }
 
 /// An in-memory cluster of node cores, with a network and a clock that the test controls.
@@ -222,11 +222,11 @@ struct NodeWorld {
     mutating func addWithStore(profile: Profile) throws {
         add(profile: profile, isDurable: true)
         let i = nodes.count - 1
-        let settings = nodes[i].engine.settings
+        let settings = nodes[i].engine.kernel.settings
         var directory = MemoryDirectory()
         nodes[i] = RunningNode(
             try NodeCore.open(
-                settings, &directory, Engine.Opening(freshReplica: settings.replica),
+                settings, &directory, DataOpening(freshReplica: settings.replica),
                 wallMilliseconds: Self.startMs + now.milliseconds - 1_000, now: now,
                 rng: SeededRandom(seed: UInt64(i) + 1)
             ) { _, _ in })
@@ -327,7 +327,7 @@ struct NodeWorld {
         return id
     }
 
-    private func address(_ i: Int) -> Address { nodes[i].engine.settings.advertise }
+    private func address(_ i: Int) -> Address { nodes[i].engine.kernel.settings.advertise }
     private func isCut(_ a: Int, _ b: Int) -> Bool { cutOff.contains(a) != cutOff.contains(b) }
 
     /// Closes the link between two nodes at both ends.
@@ -444,11 +444,13 @@ struct NodeWorld {
 
     /// Ends the partition. The nodes catch up by merging snapshots, as if the missing entries had been dropped.
     mutating func healByMerging() {
-        let merged = cutOff.map { ($0, nodes[$0].engine.snapshotsRead) }
+        let merged = cutOff.map { ($0, nodes[$0].engine.kernel.snapshotsRead) }
         (cutOff, repairsBySnapshot) = ([], true)
         run(milliseconds: 20_000)
         repairsBySnapshot = false
-        for (i, before) in merged { #expect(nodes[i].engine.snapshotsRead > before, "node \(i) has merged no state") }
+        for (i, before) in merged {
+            #expect(nodes[i].engine.kernel.snapshotsRead > before, "node \(i) has merged no state")
+        }
     }
 
     /// Turns a request for missing entries into a request for the whole state. Returns other frames unchanged.

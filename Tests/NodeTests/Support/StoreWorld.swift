@@ -66,9 +66,9 @@ struct StoreWorld {
 
     private static func open(
         _ settings: NodeSettings, _ directory: inout MemoryDirectory, _ starts: UInt64, _ now: Instant,
-        _ change: (inout Engine.Opening) -> Void = { _ in }
+        _ change: (inout DataOpening) -> Void = { _ in }
     ) throws -> RunningNode {
-        var opening = Engine.Opening(freshReplica: ReplicaID(0xb0 + starts))
+        var opening = DataOpening(freshReplica: ReplicaID(0xb0 + starts))
         change(&opening)
         return RunningNode(
             try NodeCore.open(
@@ -78,7 +78,7 @@ struct StoreWorld {
     }
 
     /// Simulates a crash and a restart: pending jobs are lost, and a new core recovers from the directory.
-    mutating func restart(_ change: (inout Engine.Opening) -> Void = { _ in }) throws {
+    mutating func restart(_ change: (inout DataOpening) -> Void = { _ in }) throws {
         starts += 1
         jobs.removeAll()
         unfinished.removeAll()

@@ -92,15 +92,13 @@ package struct ArchivedEvent: Equatable, Sendable {
         }
     }
 
-    /// A copy of a held event.
-    init?(at position: Int, in engine: borrowing Engine) {
-        let (json, stamp) = (engine.readEvent(at: position) { $0.array }, engine.cluster.log.stamp(at: position))
-        guard let view = EventView(json.span.bytes) else { return nil }
-        (name, time, wallMs) = (engine.entryName(at: position), stamp.time, engine.wallMs(of: stamp))
-        (isCanonical, copies) = (
-            engine.index.isCanonical(position), engine.copies(of: position).map { engine.entryName(at: $0) }
-        )
-        (self.json, self.view, writer) = (json, view, engine.cluster.log.writer(at: position))
+    init(
+        _ name: EntryName, time: UInt64, wallMs: UInt64, isCanonical: Bool, copies: [EntryName], writer: [UInt8],
+        json: [UInt8], view: EventView
+    ) {
+        (self.name, self.time, self.wallMs) = (name, time, wallMs)
+        (self.isCanonical, self.copies) = (isCanonical, copies)
+        (self.writer, self.json, self.view) = (writer, json, view)
     }
 
     /// Decodes one event. Without `hasView`, it parses the JSON, and throws if that is not an event.
@@ -177,5 +175,12 @@ package struct ArchivedEvent: Equatable, Sendable {
     func matches(_ key: SearchKey) -> Bool {
         let json = json
         return key.matches(view, json.span.bytes, at: time)
+    }
+}
+
+extension ArchivedEvent {
+    package var key: EventKey {
+        let json = json
+        return EventKey(view, json.span.bytes)
     }
 }

@@ -30,12 +30,3 @@ struct BacklogComparison: Sendable {
         return exchange(&nextReport, with: now.advanced(milliseconds: Self.repeatMs)) != nil
     }
 }
-
-extension Engine {
-    mutating func compareBlobBacklogs(_ reaction: inout Reaction) {
-        let (isBehind, me, peers) = (blobs.isBehind, replica, cluster.mesh.linkedPeers)
-        guard blobs.comparison.advance(isBehind: isBehind, me: me, peers: peers, now: reaction.now) else { return }
-        let frame = CopyFrame.backlog(startedMs: blobs.comparison.startedMs)
-        for peer in peers { send(.blobCopies, to: peer, &reaction, frame.encode) }
-    }
-}

@@ -19,7 +19,7 @@ package struct BlobReferrer: Sendable {
         package init() {}
 
         fileprivate init(document: Name, field: Name) { (self.document, self.field) = (document, field) }
-        fileprivate init(stamp: HybridTimestamp) { self.stamp = stamp }
+        init(stamp: HybridTimestamp) { self.stamp = stamp }
 
         fileprivate func precedesField(_ other: Position) -> Bool { (document, field) < (other.document, other.field) }
     }
@@ -40,7 +40,7 @@ package struct BlobReferrer: Sendable {
         (self.owner, self.position) = (owner, position)
     }
 
-    fileprivate init(_ event: ArchivedEvent) {
+    init(_ event: ArchivedEvent) {
         let address: String
         switch event.view.kind {
         case .semp: (kind, address) = ("event", "scope")
@@ -54,31 +54,18 @@ package struct BlobReferrer: Sendable {
     }
 }
 
-extension Transaction {
-    /// Up to `count` referrers of a blob after a position, whatever the caller may read. `next` is set if the search of
-    /// the events has stopped early. It scans all documents, and throws to wait for the archive.
-    package func referrers(of digest: BlobDigest, after start: BlobReferrer.Position?, count: Int) throws(NodeError)
-        -> (found: [BlobReferrer], next: BlobReferrer.Position?)
-    {
-        let fields = start?.stamp == nil ? engine.fields(referringTo: digest, after: start, count: count) : []
-        guard fields.count < count else { return (fields, nil) }
-        let query = ArchiveQuery(.blob(digest), before: start?.stamp, most: count - fields.count)
-        let page = try archived(query).merged(with: engine.memoryPage(query), for: query)
-        let found = fields + page.events.map { BlobReferrer($0) }
-        return (found, found.count < count ? page.next.map { BlobReferrer.Position(stamp: $0) } : nil)
-    }
-}
-
-extension Engine {
-    fileprivate func fields(referringTo digest: BlobDigest, after start: BlobReferrer.Position?, count: Int)
+extension BlobStore {
+    func fields(
+        referringTo digest: BlobDigest, after start: BlobReferrer.Position?, count: Int, _ kernel: borrowing Kernel
+    )
         -> [BlobReferrer]
     {
         var found: [(position: BlobReferrer.Position, owner: Owner)] = []
         func keepFirst() {
             found = Array(found.sorted { $0.position.precedesField($1.position) }.prefix(count))
         }
-        let keepers = blobs.table.keepers(of: blobs.table[digest]).map(\.stored)
-        documents.forEachField(referringTo: digest, of: keepers) { document, field, owner in
+        let keepers = table.keepers(of: table[digest]).map(\.stored)
+        kernel.documents.forEachField(referringTo: digest, of: keepers) { document, field, owner in
             let position = BlobReferrer.Position(document: Name(bytes: document), field: Name(bytes: field))
             guard start?.precedesField(position) ?? true else { return }
             found.append((position, Owner(owner)))

@@ -74,9 +74,10 @@ package struct BlobStore: Sendable {
     private(set) var wake: Instant?
 
     /// `seed` must differ between the runs of a node.
-    init(hasFiles: Bool, seed: UInt64) {
+    init(hasFiles: Bool, seed: UInt64, startedMs: UInt64 = 0) {
         listing = hasFiles ? .due : .done
         (scrub, tickets) = (BlobScrub(seed: seed), seed >> 1)
+        comparison.startedMs = startedMs
         if hasFiles { schedule() }
     }
 
@@ -301,6 +302,15 @@ package struct BlobStore: Sendable {
             jobs.append(.remove(digest))
         }
     }
+
+    /// Keeps a blob that a new write of `owner` refers to, until that write is applied.
+    mutating func pin(_ digest: BlobDigest, forWriteOf owner: Owner, atMs: UInt64, now: Instant) {
+        pin(digest, now: now)
+        recentWrites.note(owner, of: digest, atMs: atMs)
+    }
+
+    /// Stops asking the peers for the copies of a request that no longer waits.
+    mutating func endCopies(_ ticket: BlobTicket) { copies.outgoing[ticket] = nil }
 }
 
 /// Checks all files in turn, so that damage is found while a peer still has a copy.

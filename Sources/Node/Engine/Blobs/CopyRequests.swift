@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// Finds out which peers have a write together with its blobs.
 ///
@@ -81,91 +82,6 @@ enum CopyFrame: Equatable {
     }
 }
 
-extension Engine {
-    /// Asks the peers to confirm these blobs, and all entries that this node has applied.
-    mutating func requestCopies(of digests: [BlobDigest], until deadline: Instant, now: Instant) -> BlobTicket {
-        let ticket = blobs.newTicket()
-        blobs.copies.outgoing[ticket] = CopyRequests.Outgoing(
-            digests: digests, vector: cluster.log.vector, deadline: deadline, nextAttempt: now)
-        blobs.schedule()
-        return ticket
-    }
-
-    mutating func receive(_ frame: CopyFrame, from peer: ReplicaID, _ reaction: inout Reaction) {
-        blobs.schedule()
-        switch frame {
-        case .backlog(let startedMs): blobs.comparison.noteReport(of: peer, startedMs: startedMs, now: reaction.now)
-        case .confirmation(let ticket, let vector): blobs.copies.outgoing[ticket]?.unread[peer] = vector
-        case .request(let ticket, let vector, let digests, let largestBytes):
-            let deadline = reaction.now.advanced(milliseconds: 2 * CopyRequests.repeatMs)
-            if let at = blobs.copies.incoming.firstIndex(where: { $0.ticket == ticket && $0.peer == peer }) {
-                blobs.copies.incoming[at].deadline = deadline
-            } else if blobs.copies.incoming.count < CopyRequests.maximumIncoming {
-                blobs.copies.incoming.append(
-                    .init(peer: peer, ticket: ticket, digests: digests, vector: vector, deadline: deadline))
-            }
-            guard blobs.listing == .done else { return }
-            for digest in digests where !blobs.holds(digest) {
-                blobs.fetches.hurry(digest, holder: peer, bytes: largestBytes)
-            }
-        }
-    }
-
-    mutating func advanceCopyRequests(_ reaction: inout Reaction) {
-        blobs.copies.awaitsEntries = false
-        for request in exchange(&blobs.copies.incoming, with: []) where reaction.now < request.deadline {
-            guard hasApplied(request.vector), blobs.holdsAll(request.digests) else {
-                blobs.copies.incoming.append(request)
-                continue
-            }
-            let frame = CopyFrame.confirmation(request.ticket, cluster.log.vector)
-            send(.blobCopies, to: request.peer, &reaction, frame.encode)
-        }
-        let now = reaction.now
-        let due = blobs.copies.outgoing.filter { !$0.value.unread.isEmpty || $0.value.nextAttempt <= now }
-        for (ticket, request) in due.sorted(by: { $0.key < $1.key }) {
-            blobs.copies.outgoing[ticket] = now < request.deadline ? advance(request, ticket, &reaction) : nil
-        }
-    }
-
-    private mutating func advance(
-        _ request: CopyRequests.Outgoing, _ ticket: BlobTicket, _ reaction: inout Reaction
-    ) -> CopyRequests.Outgoing {
-        var request = request
-        for (peer, vector) in request.unread where hasApplied(vector) {
-            request.unread[peer] = nil
-            request.holders.insert(peer)
-            blobs.copies.version += 1
-            blobs.notices.append(.copied(ticket))
-            if ticket == blobs.copies.departure { departure.postpone(to: reaction.now, for: BlobStore.self) }
-        }
-        guard request.nextAttempt <= reaction.now else { return request }
-        request.nextAttempt = reaction.now.advanced(milliseconds: CopyRequests.repeatMs)
-        let largest = request.digests.map { blobs.table[$0].size }.max() ?? 0
-        let frame = CopyFrame.request(ticket, request.vector, request.digests, largestBytes: UInt64(clamping: largest))
-        for peer in cluster.mesh.linkedPeers where !request.holders.contains(peer) && request.unread[peer] == nil {
-            send(.blobCopies, to: peer, &reaction, frame.encode)
-        }
-        return request
-    }
-
-    private mutating func hasApplied(_ vector: VersionVector) -> Bool {
-        if cluster.log.hasRead(vector) { return true }
-        blobs.copies.awaitsEntries = true
-        return false
-    }
-
-    /// Delays this node's departure until a peer has its blobs.
-    mutating func handOverBlobs(now: Instant) {
-        guard blobs.table.live.count > 0, !cluster.mesh.linkedPeers.isEmpty, blobs.copies.departure == nil else {
-            return
-        }
-        let deadline = now.advanced(milliseconds: Departure.longestPostponementMs)
-        blobs.copies.departure = requestCopies(of: [], until: deadline, now: now)
-        departure.postpone(to: deadline, for: BlobStore.self)
-    }
-}
-
 extension BlobStore {
     /// Whether this node has these blobs or, without any, all that it refers to and can get.
     fileprivate func holdsAll(_ digests: [BlobDigest]) -> Bool {
@@ -175,5 +91,93 @@ extension BlobStore {
     /// The nodes that have confirmed a request, including `me` if it has the blobs; nil once the request has ended.
     func holders(_ ticket: BlobTicket, me: ReplicaID) -> Set<ReplicaID>? {
         copies.outgoing[ticket].map { holdsAll($0.digests) ? $0.holders.union([me]) : $0.holders }
+    }
+}
+
+extension BlobStore {
+    /// Asks the peers to confirm these blobs, and all entries that this node has applied.
+    mutating func requestCopies(
+        of digests: [BlobDigest], until deadline: Instant, now: Instant, _ kernel: borrowing Kernel
+    ) -> BlobTicket {
+        let ticket = newTicket()
+        copies.outgoing[ticket] = CopyRequests.Outgoing(
+            digests: digests, vector: kernel.cluster.log.vector, deadline: deadline, nextAttempt: now)
+        schedule()
+        return ticket
+    }
+
+    mutating func receive(copyFrame frame: CopyFrame, from peer: ReplicaID, _ reaction: inout Reaction) {
+        schedule()
+        switch frame {
+        case .backlog(let startedMs): comparison.noteReport(of: peer, startedMs: startedMs, now: reaction.now)
+        case .confirmation(let ticket, let vector): copies.outgoing[ticket]?.unread[peer] = vector
+        case .request(let ticket, let vector, let digests, let largestBytes):
+            let deadline = reaction.now.advanced(milliseconds: 2 * CopyRequests.repeatMs)
+            if let at = copies.incoming.firstIndex(where: { $0.ticket == ticket && $0.peer == peer }) {
+                copies.incoming[at].deadline = deadline
+            } else if copies.incoming.count < CopyRequests.maximumIncoming {
+                copies.incoming.append(
+                    .init(peer: peer, ticket: ticket, digests: digests, vector: vector, deadline: deadline))
+            }
+            guard listing == .done else { return }
+            for digest in digests where !holds(digest) {
+                fetches.hurry(digest, holder: peer, bytes: largestBytes)
+            }
+        }
+    }
+
+    mutating func advanceCopyRequests(_ kernel: inout Kernel, _ reaction: inout Reaction) {
+        copies.awaitsEntries = false
+        for request in exchange(&copies.incoming, with: []) where reaction.now < request.deadline {
+            guard hasReadOrAwaits(request.vector, kernel), holdsAll(request.digests) else {
+                copies.incoming.append(request)
+                continue
+            }
+            let frame = CopyFrame.confirmation(request.ticket, kernel.cluster.log.vector)
+            kernel.send(.blobCopies, to: request.peer, &reaction, frame.encode)
+        }
+        let now = reaction.now
+        let due = copies.outgoing.filter { !$0.value.unread.isEmpty || $0.value.nextAttempt <= now }
+        for (ticket, request) in due.sorted(by: { $0.key < $1.key }) {
+            copies.outgoing[ticket] = now < request.deadline ? advance(request, ticket, &kernel, &reaction) : nil
+        }
+    }
+
+    private mutating func advance(
+        _ request: CopyRequests.Outgoing, _ ticket: BlobTicket, _ kernel: inout Kernel, _ reaction: inout Reaction
+    ) -> CopyRequests.Outgoing {
+        var request = request
+        for (peer, vector) in request.unread where hasReadOrAwaits(vector, kernel) {
+            request.unread[peer] = nil
+            request.holders.insert(peer)
+            copies.version += 1
+            notices.append(.copied(ticket))
+            if ticket == copies.departure { kernel.departure.postpone(to: reaction.now, for: BlobStore.self) }
+        }
+        guard request.nextAttempt <= reaction.now else { return request }
+        request.nextAttempt = reaction.now.advanced(milliseconds: CopyRequests.repeatMs)
+        let largest = request.digests.map { table[$0].size }.max() ?? 0
+        let frame = CopyFrame.request(ticket, request.vector, request.digests, largestBytes: UInt64(clamping: largest))
+        for peer in kernel.cluster.mesh.linkedPeers where !request.holders.contains(peer) && request.unread[peer] == nil
+        {
+            kernel.send(.blobCopies, to: peer, &reaction, frame.encode)
+        }
+        return request
+    }
+
+    private mutating func hasReadOrAwaits(_ vector: VersionVector, _ kernel: borrowing Kernel) -> Bool {
+        if kernel.cluster.log.hasRead(vector) { return true }
+        copies.awaitsEntries = true
+        return false
+    }
+
+    /// Delays this node's departure until a peer has its blobs.
+    mutating func handOver(now: Instant, _ kernel: inout Kernel) {
+        guard table.live.count > 0, !kernel.cluster.mesh.linkedPeers.isEmpty, copies.departure == nil else {
+            return
+        }
+        let deadline = now.advanced(milliseconds: Departure.longestPostponementMs)
+        copies.departure = requestCopies(of: [], until: deadline, now: now, kernel)
+        kernel.departure.postpone(to: deadline, for: BlobStore.self)
     }
 }

@@ -2,14 +2,6 @@ import CRDT
 import Gossip
 import JSON
 
-/// A blob, and the owner of one or more events that refer to it.
-struct KeptBlob: Hashable, Comparable, Sendable {
-    let digest: BlobDigest
-    let keeper: Owner
-
-    static func < (a: Self, b: Self) -> Bool { (a.digest, a.keeper) < (b.digest, b.keeper) }
-}
-
 /// The blobs that events refer to, by the event's place: a position in memory, or a segment of the archive.
 ///
 /// A reference is counted when it enters this table, and released when it leaves. A release names only a place, and does
@@ -73,55 +65,5 @@ extension EventView {
     /// A fast test that is false for most events without a reference. None is shorter than 80 bytes.
     @inline(__always) func mayReferToBlobs(_ json: RawSpan) -> Bool {
         content.count > 80 && BlobDigest.mayOccur(in: json.extracting(content))
-    }
-}
-
-extension Engine {
-    /// Whether the references of archived events are counted, including those that peers are about to supply.
-    var knowsArchivedReferences: Bool {
-        guard let archive = history.archive else { return true }
-        return archive.contents != nil && (!archive.copying.isActive || missingHistory.isEmpty)
-    }
-
-    /// Counts the references of an event that has just been indexed. It may have been erased before it arrived.
-    @inline(never) mutating func countReferences(ofEventAt position: Int) {
-        let digests = readEvent(at: position) { BlobDigest.references(in: $0) }
-        guard !index.isDeleted(position) else { return eraseBlobs(digests) }
-        // The store has to see the reference of an upload before that of the event which follows it.
-        countDocumentReferences()
-        let keeper = cluster.log.owner(at: position)
-        let kept = digests.map { KeptBlob(digest: $0, keeper: keeper) }
-        history.blobs.add(kept, at: position, cluster.log.stamp(at: position), to: &blobs)
-    }
-
-    /// The name that the entry of the event in `scratch` records instead of the caller's; nil if the event refers to no
-    /// blob, or the caller's name identifies its keeper. Every node and the archive derive the keeper from this name.
-    @inline(never) func keeperNameOfNewEvent() -> String? {
-        let caller = currentRequest.caller.owner
-        guard let keeper = currentRequest.blobKeeper ?? (caller == .anonymous ? caller : nil),
-            keeper.key.text.utf8.count <= LogEntry.maximumByBytes,
-            !BlobDigest.references(in: scratch.span.bytes).isEmpty
-        else { return nil }
-        return keeper.key.text
-    }
-}
-
-extension Transaction {
-    /// Charges the blobs of the events that `work` publishes to `keeper` instead of the caller.
-    package mutating func chargingBlobs<Result>(
-        to keeper: Owner, _ work: (inout Transaction) throws -> Result
-    ) throws(NodeError) -> Result {
-        let before = exchange(&engine.currentRequest.blobKeeper, with: keeper)
-        defer { engine.currentRequest.blobKeeper = before }
-        do { return try work(&self) } catch { throw NodeError(error) }
-    }
-
-    /// The owner that is charged for the blobs of an event that this node holds.
-    package func blobKeeper(of event: FoundEvent) -> Owner {
-        switch event.source {
-        case .memory(let position):
-            engine.holds(position) ? engine.cluster.log.owner(at: position) : .operator
-        case .archive(let archived): Owner(writer: archived.writer)
-        }
     }
 }

@@ -16,35 +16,26 @@ struct RecentBlobWrites: Sendable {
         admittedAtMs[Key(digest: digest, owner: owner.name)] = atMs
     }
 
-    fileprivate func includes(_ owner: Name, of blob: BlobTable.Entry, since stamp: HybridTimestamp) -> Bool {
+    func includes(_ owner: Name, of blob: BlobTable.Entry, since stamp: HybridTimestamp) -> Bool {
         guard let atMs = admittedAtMs[Key(digest: blob.digest, owner: owner)] else { return false }
         return stamp.milliseconds <= atMs && blob.lastReference.milliseconds <= atMs + BlobStore.pinMs
     }
-}
 
-extension BlobView {
-    /// Whether an owner has sent this node a write that refers to a blob, since `stamp` and in time to account for the
-    /// blob's latest reference. False if the node has forgotten it.
-    package func isReferrer(_ owner: Name, of digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
-        engine.blobs.recentWrites.includes(owner, of: table[digest], since: stamp)
-    }
-
-    /// Whether this node has refused a result of an owner that refers to a blob, after it had applied the write `stamp`.
-    package func hasRefusedResult(of owner: Name, with digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
-        engine.blobs.recentWrites.refusedAt[.init(digest: digest, owner: owner)].map { stamp.time <= $0 } ?? false
+    func hasRefusedResult(of owner: Name, with digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
+        refusedAt[Key(digest: digest, owner: owner)].map { stamp.time <= $0 } ?? false
     }
 }
 
-extension Engine {
+extension BlobStore {
     /// Takes note of the error of a request that completes work. If the work's owner has caused it, by deleting or
     /// cancelling the work or by filling its share, the caller's uploads must not stay in the caller's share.
-    package mutating func noteRefusal(_ error: NodeError, ofResult body: RawSpan) {
+    package mutating func noteRefusal(_ error: NodeError, ofResult body: RawSpan, _ kernel: borrowing Kernel) {
         guard [404, 409, 507].contains(error.status) else { return }
-        let owner = currentRequest.caller.owner
-        for digest in BlobDigest.references(in: body) where blobs.table.isKeeper(owner, of: blobs.table[digest]) {
-            blobs.recentWrites.refusedAt[.init(digest: digest, owner: owner.name)] = cluster.hybrid.last
-            blobs.notices.append(.refused(digest))
-            blobs.schedule()
+        let owner = kernel.currentRequest.caller.owner
+        for digest in BlobDigest.references(in: body) where table.isKeeper(owner, of: table[digest]) {
+            recentWrites.refusedAt[.init(digest: digest, owner: owner.name)] = kernel.cluster.hybrid.last
+            notices.append(.refused(digest))
+            schedule()
         }
     }
 }

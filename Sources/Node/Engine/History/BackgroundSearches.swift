@@ -31,7 +31,7 @@ struct BackgroundSearches: Sendable {
     fileprivate static let maximumRunning = 8
     fileprivate static let responseLimitMs: UInt64 = 2_000, repeatMs: UInt64 = 10_000
     /// A peer's page ends after the event that exceeds this size.
-    fileprivate static let pageBytes = 1 << 20
+    static let pageBytes = 1 << 20
 
     fileprivate var lastTicket = 0
     fileprivate var queued: ArraySlice<(ticket: Int, query: ArchiveQuery)> = []
@@ -41,159 +41,6 @@ struct BackgroundSearches: Sendable {
     fileprivate var pausedUntil: Instant?
     /// When to tell the services that an earlier result was incomplete.
     fileprivate var repeatAt: Instant?
-}
-
-extension Engine {
-    /// The peers whose archives a node without one searches.
-    private var archivePeers: [ReplicaID] {
-        cluster.mesh.linkedPeers.filter { cluster.membership.member($0)?.isDurable == true }
-    }
-
-    /// Whether a background search may find an event from a hybrid time on that is not in memory.
-    func mayFindArchived(from time: UInt64) -> Bool {
-        if let archive = history.archive { return max(time, 1) <= archive.newestTime }
-        return !archivePeers.isEmpty && !cluster.log.gaps(behind: VersionVector()).isEmpty
-    }
-
-    mutating func startSearch(_ query: ArchiveQuery, _ reaction: inout Reaction) -> Int {
-        history.searches.lastTicket += 1
-        history.searches.queued.append((history.searches.lastTicket, query))
-        startQueuedSearches(&reaction)
-        forward(&reaction)
-        return history.searches.lastTicket
-    }
-
-    private mutating func startQueuedSearches(_ reaction: inout Reaction) {
-        while history.searches.pausedUntil == nil, history.searches.runningCount < BackgroundSearches.maximumRunning,
-            let (ticket, query) = history.searches.queued.popFirst()
-        {
-            guard history.archive == nil else {
-                history.searches.runningCount += 1
-                history.archive?.reads += 1
-                submit(.search(query), for: .backgroundSearch(ticket: ticket), &reaction)
-                continue
-            }
-            let peers = archivePeers.filter { sendSearch(.request, ticket, to: $0, &reaction, query.encode) }
-            guard !peers.isEmpty else {
-                notifications.occurrences.append(.archiveSearched(ArchivePage(), ticket: ticket))
-                continue
-            }
-            history.searches.runningCount += 1
-            history.searches.remote[ticket] = BackgroundSearches.Remote(
-                query: query, deadline: reaction.now.advanced(milliseconds: BackgroundSearches.responseLimitMs),
-                awaited: Set(peers))
-        }
-        // A slice does not free the elements that were removed from its front.
-        let queued = history.searches.queued
-        if queued.startIndex > queued.count { history.searches.queued = Array(queued)[...] }
-    }
-
-    /// Passes a result to the services. `page` is nil if the search has failed.
-    mutating func finishSearch(_ ticket: Int, _ page: ArchivePage?, _ reaction: inout Reaction) {
-        history.searches.runningCount -= 1
-        if page == nil { history.searches.pausedUntil = reaction.now.advanced(milliseconds: ArchiveClient.retryMs) }
-        notifications.occurrences.append(.archiveSearched(page, ticket: ticket))
-        startQueuedSearches(&reaction)
-    }
-
-    /// Ends the pause after a failure, and the searches whose peers have not all responded in time.
-    mutating func tickSearches(_ reaction: inout Reaction) {
-        let now = reaction.now
-        if let due = history.searches.repeatAt, due <= now {
-            history.searches.repeatAt = nil
-            notifications.occurrences.append(.peerArchivesChanged)
-        }
-        if let due = history.searches.pausedUntil, due <= now {
-            history.searches.pausedUntil = nil
-            startQueuedSearches(&reaction)
-        }
-        guard !history.searches.remote.isEmpty else { return }
-        for ticket in history.searches.remote.filter({ $0.value.deadline <= now }).keys.sorted() {
-            finishRemoteSearch(ticket, &reaction)
-        }
-    }
-
-    private mutating func finishRemoteSearch(_ ticket: Int, _ reaction: inout Reaction) {
-        guard let search = history.searches.remote.removeValue(forKey: ticket) else { return }
-        if search.page != nil, !search.isComplete || !search.awaited.isEmpty, history.searches.repeatAt == nil {
-            history.searches.repeatAt = reaction.now.advanced(milliseconds: BackgroundSearches.repeatMs)
-        }
-        finishSearch(ticket, search.page, &reaction)
-    }
-
-    /// A peer that returns may bring events that earlier searches could not reach.
-    mutating func noteArchive(of peer: ReplicaID) {
-        guard history.archive == nil, cluster.membership.member(peer)?.isDurable == true else { return }
-        notifications.occurrences.append(.peerArchivesChanged)
-    }
-
-    // MARK: - Frames
-
-    @discardableResult
-    private mutating func sendSearch(
-        _ kind: BackgroundSearches.Kind, _ ticket: Int, to peer: ReplicaID, _ reaction: inout Reaction,
-        _ body: (inout [UInt8]) -> Void = { _ in }
-    ) -> Bool {
-        cluster.send(.search, to: peer, into: &clusterEffects, &reaction.bytes) { out in
-            out.append(kind.rawValue)
-            out.append(varint: UInt64(ticket))
-            body(&out)
-        }
-    }
-
-    mutating func receiveSearch(_ bytes: RawSpan, from peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError)
-    {
-        var cursor = ByteCursor(bytes)
-        guard let kind = BackgroundSearches.Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
-        let ticket = Int(clamping: try cursor.varint(bytes))
-        guard kind != .request else {
-            let query = try ArchiveQuery(&cursor, bytes)
-            switch history.archive?.acceptsReads {
-            case true?:
-                history.archive?.reads += 1
-                submit(.search(query), for: .peerSearch(query, peer: peer, ticket: ticket), &reaction)
-            case false?: respond(to: query, with: nil, peer: peer, ticket: ticket, &reaction)
-            case nil: respond(to: query, with: ArchivePage(), peer: peer, ticket: ticket, &reaction)
-            }
-            return
-        }
-        guard var search = history.searches.remote[ticket], search.awaited.remove(peer) != nil else { return }
-        if kind != .busy {
-            var page = try ArchivePage(&cursor, bytes)
-            page.events.removeAll { !search.query.matches($0) }
-            search.page = page.merged(with: search.page ?? ArchivePage(), for: search.query)
-        }
-        search.isComplete = search.isComplete && kind == .page
-        history.searches.remote[ticket] = search
-        if search.awaited.isEmpty { finishRemoteSearch(ticket, &reaction) }
-    }
-
-    /// Sends a peer the result of its search. `archived` is nil if the archive cannot be read now.
-    mutating func respond(
-        to query: ArchiveQuery, with archived: ArchivePage?, peer: ReplicaID, ticket: Int, _ reaction: inout Reaction
-    ) {
-        guard let archived, allows(.read) else { return _ = sendSearch(.busy, ticket, to: peer, &reaction) }
-        var page = archived.merged(with: memoryPage(query), for: query)
-        page.truncate(bytes: BackgroundSearches.pageBytes)
-        let isCopying = history.archive?.copying.isActive == true && !missingHistory.isEmpty
-        sendSearch(isCopying ? .partialPage : .page, ticket, to: peer, &reaction, page.encode)
-    }
-
-    /// The result of a query among the events in memory, without checking any grant.
-    func memoryPage(_ query: ArchiveQuery) -> ArchivePage {
-        let keys = candidates(for: query.key).map { StampOrder.Key(stamp: cluster.log.stamp(at: $0), position: $0) }
-        let ahead = keys.filter { key in query.start.map { query.isOrdered($0, key.stamp) } ?? true }
-        var (page, bytes) = (ArchivePage(), 0)
-        for key in ahead.sorted(by: { query.isOrdered($0.stamp, $1.stamp) }) where holds(key.position) {
-            guard let event = ArchivedEvent(at: key.position, in: self), query.matches(event) else { continue }
-            page.events.append(event)
-            bytes += event.json.count
-            guard page.events.count >= query.most || bytes >= BackgroundSearches.pageBytes else { continue }
-            page.next = event.stamp
-            break
-        }
-        return page
-    }
 }
 
 extension ArchivePage {
@@ -316,5 +163,158 @@ extension HybridTimestamp? {
         self = nil
         guard try cursor.u8(bytes) != 0 else { return }
         self = HybridTimestamp(time: try cursor.u64(bytes), replica: ReplicaID(try cursor.u64(bytes)))
+    }
+}
+
+extension History {
+    /// The peers whose archives a node without one searches.
+    private func archivePeers(_ kernel: borrowing Kernel) -> [ReplicaID] {
+        kernel.cluster.mesh.linkedPeers.filter { kernel.cluster.membership.member($0)?.isDurable == true }
+    }
+
+    /// Whether a background search may find an event from a hybrid time on that is not in memory.
+    func mayFindArchived(from time: UInt64, _ kernel: borrowing Kernel) -> Bool {
+        if let archive = self.archive { return max(time, 1) <= archive.newestTime }
+        return !archivePeers(kernel).isEmpty && !kernel.cluster.log.gaps(behind: VersionVector()).isEmpty
+    }
+
+    mutating func startSearch(
+        _ query: ArchiveQuery, _ retained: RetainedEvents, _ kernel: inout Kernel, _ reaction: inout Reaction
+    ) -> Int {
+        searches.lastTicket += 1
+        searches.queued.append((searches.lastTicket, query))
+        startQueuedSearches(retained, &kernel, &reaction)
+        kernel.forward(&reaction)
+        return searches.lastTicket
+    }
+
+    private mutating func startQueuedSearches(
+        _ retained: RetainedEvents, _ kernel: inout Kernel, _ reaction: inout Reaction
+    ) {
+        while searches.pausedUntil == nil, searches.runningCount < BackgroundSearches.maximumRunning,
+            let (ticket, query) = searches.queued.popFirst()
+        {
+            guard archive == nil else {
+                searches.runningCount += 1
+                archive?.reads += 1
+                submit(.search(query), for: .backgroundSearch(ticket: ticket), retained, &kernel, &reaction)
+                continue
+            }
+            let peers = archivePeers(kernel).filter {
+                sendSearch(.request, ticket, to: $0, &kernel, &reaction, query.encode)
+            }
+            guard !peers.isEmpty else {
+                kernel.notifications.occurrences.append(.archiveSearched(ArchivePage(), ticket: ticket))
+                continue
+            }
+            searches.runningCount += 1
+            searches.remote[ticket] = BackgroundSearches.Remote(
+                query: query, deadline: reaction.now.advanced(milliseconds: BackgroundSearches.responseLimitMs),
+                awaited: Set(peers))
+        }
+        // A slice does not free the elements that were removed from its front.
+        let queued = searches.queued
+        if queued.startIndex > queued.count { searches.queued = Array(queued)[...] }
+    }
+
+    /// Passes a result to the services. `page` is nil if the search has failed.
+    mutating func finishSearch(
+        _ ticket: Int, _ page: ArchivePage?, _ retained: RetainedEvents, _ kernel: inout Kernel,
+        _ reaction: inout Reaction
+    ) {
+        searches.runningCount -= 1
+        if page == nil { searches.pausedUntil = reaction.now.advanced(milliseconds: ArchiveClient.retryMs) }
+        kernel.notifications.occurrences.append(.archiveSearched(page, ticket: ticket))
+        startQueuedSearches(retained, &kernel, &reaction)
+    }
+
+    /// Ends the pause after a failure, and the searches whose peers have not all responded in time.
+    mutating func tickSearches(_ retained: RetainedEvents, _ kernel: inout Kernel, _ reaction: inout Reaction) {
+        let now = reaction.now
+        if let due = searches.repeatAt, due <= now {
+            searches.repeatAt = nil
+            kernel.notifications.occurrences.append(.peerArchivesChanged)
+        }
+        if let due = searches.pausedUntil, due <= now {
+            searches.pausedUntil = nil
+            startQueuedSearches(retained, &kernel, &reaction)
+        }
+        guard !searches.remote.isEmpty else { return }
+        for ticket in searches.remote.filter({ $0.value.deadline <= now }).keys.sorted() {
+            finishRemoteSearch(ticket, retained, &kernel, &reaction)
+        }
+    }
+
+    private mutating func finishRemoteSearch(
+        _ ticket: Int, _ retained: RetainedEvents, _ kernel: inout Kernel, _ reaction: inout Reaction
+    ) {
+        guard let search = searches.remote.removeValue(forKey: ticket) else { return }
+        if search.page != nil, !search.isComplete || !search.awaited.isEmpty, searches.repeatAt == nil {
+            searches.repeatAt = reaction.now.advanced(milliseconds: BackgroundSearches.repeatMs)
+        }
+        finishSearch(ticket, search.page, retained, &kernel, &reaction)
+    }
+
+    /// A peer that returns may bring events that earlier searches could not reach.
+    func noteArchive(of peer: ReplicaID, _ kernel: inout Kernel) {
+        guard archive == nil, kernel.cluster.membership.member(peer)?.isDurable == true else { return }
+        kernel.notifications.occurrences.append(.peerArchivesChanged)
+    }
+
+    @discardableResult
+    private func sendSearch(
+        _ kind: BackgroundSearches.Kind, _ ticket: Int, to peer: ReplicaID, _ kernel: inout Kernel,
+        _ reaction: inout Reaction,
+        _ body: (inout [UInt8]) -> Void = { _ in }
+    ) -> Bool {
+        kernel.cluster.send(.search, to: peer, into: &kernel.clusterEffects, &reaction.bytes) { out in
+            out.append(kind.rawValue)
+            out.append(varint: UInt64(ticket))
+            body(&out)
+        }
+    }
+
+    mutating func receiveSearch(
+        _ bytes: RawSpan, from peer: ReplicaID, _ retained: RetainedEvents, _ kernel: inout Kernel,
+        _ reaction: inout Reaction
+    ) throws(DecodeError) {
+        var cursor = ByteCursor(bytes)
+        guard let kind = BackgroundSearches.Kind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
+        let ticket = Int(clamping: try cursor.varint(bytes))
+        guard kind != .request else {
+            let query = try ArchiveQuery(&cursor, bytes)
+            switch archive?.acceptsReads {
+            case true?:
+                archive?.reads += 1
+                submit(
+                    .search(query), for: .peerSearch(query, peer: peer, ticket: ticket), retained, &kernel, &reaction)
+            case false?: respond(to: query, with: nil, peer: peer, ticket: ticket, retained, &kernel, &reaction)
+            case nil: respond(to: query, with: ArchivePage(), peer: peer, ticket: ticket, retained, &kernel, &reaction)
+            }
+            return
+        }
+        guard var search = searches.remote[ticket], search.awaited.remove(peer) != nil else { return }
+        if kind != .busy {
+            var page = try ArchivePage(&cursor, bytes)
+            page.events.removeAll { !search.query.matches($0) }
+            search.page = page.merged(with: search.page ?? ArchivePage(), for: search.query)
+        }
+        search.isComplete = search.isComplete && kind == .page
+        searches.remote[ticket] = search
+        if search.awaited.isEmpty { finishRemoteSearch(ticket, retained, &kernel, &reaction) }
+    }
+
+    /// Sends a peer the result of its search. `archived` is nil if the archive cannot be read now.
+    func respond(
+        to query: ArchiveQuery, with archived: ArchivePage?, peer: ReplicaID, ticket: Int, _ retained: RetainedEvents,
+        _ kernel: inout Kernel, _ reaction: inout Reaction
+    ) {
+        guard let archived, kernel.allows(.read) else {
+            return _ = sendSearch(.busy, ticket, to: peer, &kernel, &reaction)
+        }
+        var page = archived.merged(with: retained.memoryPage(query, kernel), for: query)
+        page.truncate(bytes: BackgroundSearches.pageBytes)
+        let isCopying = archive?.copying.isActive == true && !missing(kernel).isEmpty
+        sendSearch(isCopying ? .partialPage : .page, ticket, to: peer, &kernel, &reaction, page.encode)
     }
 }

@@ -36,7 +36,7 @@ struct HistoryCopying: Sendable {
     ///     unknown ── step ──► recent ── the round ends ──► lasting
     ///
     /// A step that finds nothing missing leads to `closed`, and `restart` leads back to `unknown`. `awaitsMember` is
-    /// the result of `Engine.awaitsHistory`.
+    /// the result of `Kernel.awaitsHistory`.
     private enum Gap: Sendable {
         case unknown
         case recent(EntrySet, awaitsMember: Bool)

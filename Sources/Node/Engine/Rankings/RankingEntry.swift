@@ -26,6 +26,12 @@ enum RankingEntry: Equatable, Sendable {
         }
     }
 
+    var encoded: [UInt8] {
+        var out: [UInt8] = []
+        encode(into: &out)
+        return out
+    }
+
     func encode(into out: inout [UInt8]) {
         switch self {
         case .advance(let scope, let reading):

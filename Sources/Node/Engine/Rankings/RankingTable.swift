@@ -10,7 +10,7 @@ import JSON
 /// An outcome that is concurrent with the expiry of its scope leaves some nodes with the old counts, and others without. The
 /// peers then find that their `digest`s differ, and merge their states.
 ///
-/// This type knows neither the log nor the callers. `Engine+Rankings.swift` connects it to both. Scopes and patterns are
+/// This type knows neither the log nor the callers. `Learning` connects it to both. Scopes and patterns are
 /// canonical JSON text.
 package struct RankingTable: Sendable {
     struct Scope: Sendable {

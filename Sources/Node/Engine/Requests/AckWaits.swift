@@ -144,10 +144,6 @@ package struct AckWaits: Sendable {
     private var looked: UInt64?
     /// Nil until a write needs it, and after the roster of a tenant's hosts has changed.
     var tally: CopyTally?
-    /// See `Cluster.hasOnlyStalledPeers`. The level `peer` then needs no second copy.
-    var arePeersStalled = false
-    /// The stored events that the current request has posted again. Only valid if it has a goal.
-    var repeats: [RequiredEvents.Repeat] = []
 
     package var isEmpty: Bool { count == 0 }
     package var count: Int { pool.count }

@@ -77,7 +77,7 @@ struct PipelinedReplies: Sendable {
         while let next = queue.stored.removeValue(forKey: queue.sent) {
             queue.sent &+= 1
             pool.add(0, bytes: -next.byteCount, to: queue.owner)
-            Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
+            reaction.reply(id, next.reply, tokens: next.tokens) { $0 += next.body }
             replies.append(reaction.effects.removeLast())
         }
         return replies

@@ -6,7 +6,7 @@ import Gossip
 /// All have the same timeout, so they expire in arrival order. Their number and total size are limited; at a limit, a
 /// request is refused. When the log changes, only the lowest awaited entry of each log is checked (`marks`). The
 /// waiters themselves are scanned only after one of those entries has arrived.
-struct TokenWaits: Sendable {
+package struct TokenWaits: Sendable {
     static let maximumRequests = 4_096
     /// The limit on the total size of their bodies and tokens.
     static let maximumBytes = 32 << 20

@@ -13,7 +13,7 @@ import JSON
 /// 4. Clients that watch the scope are sent the new value (`SignalFeed`).
 /// 5. Operations that every member has received are folded into checkpoints, and faded signals are deleted (`compact`).
 ///
-/// This type knows neither the log nor the sessions. `Engine+Signals.swift` connects it to both.
+/// This type knows neither the log nor the sessions. `Learning` connects it to both.
 package struct SignalState: Sendable {
     /// The replicated part, which snapshots carry and peers compare (`SignalDigest`).
     package internal(set) var map: SignalMap

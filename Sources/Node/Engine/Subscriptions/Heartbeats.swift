@@ -16,8 +16,10 @@ package struct Heartbeats: Sendable {
     /// For each of the two generations. It is the default limit of agents.
     private static let maximumCount = 1_000_000
     private static let perFrame = 1_000
+    /// How long a registration or a heartbeat keeps an agent present.
+    static let timeoutMs: UInt64 = 300_000
     /// How long a heartbeat is known. Its end has normally been written after half of this.
-    private static let generationMs = 2 * PresenceRecord.heartbeatTimeoutMs
+    private static let generationMs = 2 * Heartbeats.timeoutMs
 
     private struct Heartbeat {
         /// Milliseconds since the Unix epoch.
@@ -102,16 +104,9 @@ package struct Heartbeats: Sendable {
         for _ in 0..<(try cursor.count(bytes, limit: Self.perFrame)) {
             let agent = Name(try cursor.text(bytes, limit: 64 << 10))
             // A time from a clock that runs ahead would keep the agent present for too long.
-            let atMs = min(try cursor.varint(bytes), nowMs + PresenceRecord.heartbeatTimeoutMs)
+            let atMs = min(try cursor.varint(bytes), nowMs + Heartbeats.timeoutMs)
             merge(agent, atMs: atMs, from: peer, nowMs: nowMs)
         }
         completeSinceMs = min(completeSinceMs, sinceMs)
     }
-}
-
-extension AgentDirectory {
-    package var heartbeats: Heartbeats { _read { yield engine.heartbeats } }
-
-    /// Records a heartbeat here and at the peers, without a write.
-    package func noteHeartbeat(of agent: Name) { engine.heartbeats.add(agent, nowMs: engine.nowMs(reaction)) }
 }

@@ -79,7 +79,7 @@ package struct Presence: Sendable {
         var lingered = 0
     }
 
-    package var me: ReplicaID
+    private var me: ReplicaID
     package let graceMs: UInt64
     package private(set) var mine: [SessionID: Session] = [:]
     package private(set) var peers: [ReplicaID: Peer] = [:]
@@ -87,18 +87,18 @@ package struct Presence: Sendable {
     private var lingering: [Name: [Lingering]] = [:]
     private(set) var lingeringCount = 0
     private var index = PresenceIndex()
-    var reconnections = Reconnections()
+    private(set) var reconnections = Reconnections()
     /// Agents whose grace period has ended since the last `takeDeparted`.
     private var departed: Set<Name> = []
     /// Local sessions whose changes have not been sent to the peers.
     private var changed: Set<SessionID> = []
     /// Changes that the queue groups have not taken yet.
-    package private(set) var changes: [Change] = []
+    private var changes: [Change] = []
     /// When `expire` is due.
     package private(set) var wake: Instant?
-    package var counters = Counters()
+    package private(set) var counters = Counters()
     /// The value of `Cluster.memberChanges` at the last call of `follow`.
-    package var seenMembers = -1
+    package private(set) var seenMembers = -1
 
     package init(me: ReplicaID, profile: Profile) {
         self.me = me
@@ -438,4 +438,22 @@ package struct Presence: Sendable {
 
     /// The agents whose sessions have changed since a `revision`; nil if that is too long ago to tell.
     package func agents(changedSince revision: Int) -> Set<Name>? { index.agents(changedSince: revision) }
+
+    /// Applies membership changes. The sessions of a node that is gone stay visible for a grace period. Returns whether
+    /// there were any.
+    mutating func advance(_ kernel: inout Kernel, _ reaction: inout Reaction) -> Bool {
+        if wake.map({ $0 <= reaction.now }) ?? false {
+            expire(now: reaction.now)
+            for agent in takeDeparted() { kernel.notifications.occurrences.append(.departed(agent: agent)) }
+        }
+        reconnections.advance(now: reaction.now, into: &kernel.notifications.occurrences)
+        // The node's id changes if it detects that it is a clone of another node. No client is connected at that point.
+        me = kernel.replica
+        guard seenMembers != kernel.cluster.memberChanges else { return false }
+        seenMembers = kernel.cluster.memberChanges
+        kernel.notifications.occurrences.append(.membersChanged)
+        let members = kernel.cluster.membership
+        follow(now: reaction.now) { members.member($0)?.isPresent ?? false }
+        return true
+    }
 }

@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// The progress of a client that is replaying the events that it missed since it was last connected to any node.
 package struct Resume: Sendable {
@@ -122,4 +123,16 @@ extension Resume {
         let record = log.record(at: position)
         return covered[log.replica(in: Int(record.slot))] >= record.sequence
     }
+}
+
+/// The next thing that a service has to do for a resuming client.
+package enum ResumeStep {
+    /// Nothing: the client has caught up, or must first read the events already sent.
+    case done
+    /// Call `Connections.add(missed:to:)` with the positions of private events from here on that the client may see.
+    case needsPositions(from: Int)
+    /// Send the private event at this position with `Connections.sendMissed`, unless the client has seen it.
+    case show(position: Int)
+    /// Send this private event with `Connections.sendMissed`, if the client may see it.
+    case showArchived(ArchivedEvent)
 }

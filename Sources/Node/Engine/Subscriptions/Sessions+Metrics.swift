@@ -1,5 +1,5 @@
 extension Sessions {
-    package func writeMetrics(_ counters: Engine.Counters, into out: inout MetricsWriter) {
+    package func writeMetrics(_ counters: NodeCounters, into out: inout MetricsWriter) {
         out.gauge("sessions", "Open subscriber sessions.", count)
         out.family("sessions_by_form", .gauge, "Open subscriber sessions, by delivery format.")
         out.sample(["form": "websocket"], count(of: .webSocket))

@@ -65,13 +65,13 @@ package struct Sessions: Sendable {
     private var numbers: [Subscription: ChannelID] = [:]
     private var index = FilterIndex<ChannelID>()
     /// The topic patterns of the channels, and of the subscribers that services serve.
-    var topicInterests = TopicInterests.Own()
+    private(set) var topicInterests = TopicInterests.Own()
     private(set) var replaying = ReplayingSubscribers()
     /// Sessions that are replaying missed events.
     package private(set) var resuming: Set<SessionID> = []
     /// The resuming sessions that are ready for more events, in the order in which they are served. The queue may also
     /// hold sessions that have since ended or caught up.
-    var readyToResume = UniqueQueue<SessionID>()
+    private(set) var readyToResume = UniqueQueue<SessionID>()
     private var agents: [Name: Set<SessionID>] = [:]
     /// The channels on which each agent receives its chat messages.
     package private(set) var chatChannels: [Name: Set<ChannelID>] = [:]
@@ -371,4 +371,12 @@ package struct Sessions: Sendable {
         }
         effects.append(.closeChannel(channel))
     }
+
+    mutating func nextToResume() -> SessionID? { readyToResume.popFirst() }
+
+    /// Counts a subscriber that a service serves itself, or with -1 its end.
+    mutating func countSubscriber(to pattern: AddressPattern, times: Int) { topicInterests.add(pattern, times: times) }
+
+    /// The frames that tell the peers how the subscribed topics have changed.
+    mutating func takeInterestChanges() -> [[UInt8]] { topicInterests.hasChanges ? topicInterests.takeChanges() : [] }
 }

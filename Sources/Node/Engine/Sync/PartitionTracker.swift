@@ -78,9 +78,9 @@ struct PartitionTracker: Sendable {
     /// Whether some conflicts may have gone undetected, so that the report is marked as incomplete.
     var isPartial = false
     /// The documents of finished work whose details a service has yet to read from a blob, to look for conflicts.
-    var unexamined: Set<String> = []
+    private(set) var unexamined: Set<String> = []
     private var examinationEnd: Instant?
-    var counters = Counters()
+    private(set) var counters = Counters()
 
     /// Metrics since the process started.
     struct Counters: Sendable {
@@ -236,5 +236,17 @@ struct PartitionTracker: Sendable {
         let conflicts: [Conflict]
         let excess: Int
         let isPartial: Bool
+    }
+
+    /// Delays the report of a heal, if there is one, while a service reads the details of a document.
+    mutating func beginExamination(of document: String) {
+        if isWatching { unexamined.insert(document) }
+    }
+
+    /// Ends that wait, and returns whether there was one. The report is incomplete unless the details were read.
+    mutating func endExamination(of document: String, wasRead: Bool) -> Bool {
+        guard unexamined.remove(document) != nil else { return false }
+        if !wasRead { notePartialHeal() }
+        return true
     }
 }

@@ -24,16 +24,24 @@ extension AgentDirectory {
     /// Throws 401 or 403 unless the caller's grants cover the capabilities.
     package func checkMayWork(for capabilities: [Name]) throws(NodeError) {
         guard !capabilities.isEmpty,
-            let scope = engine.currentRequest.caller.grants?.workScope(for: [.capability])
+            let scope = engine.kernel.currentRequest.caller.grants?.workScope(for: [.capability])
         else { return }
         for name in capabilities where !covers([name], scope) {
-            throw engine.lacking(CapabilityGrant.text(for: name))
+            throw engine.kernel.lacking(CapabilityGrant.text(for: name))
         }
     }
 
     /// Whether an operator has declared that a capability directly includes another.
     package func isOperators(relationOf broader: Name, to name: Name) -> Bool {
         let document = DocumentKind.capability.name(name)
-        return Owner(engine.documents.owner(of: CapabilityField.within(broader), in: document)).isOperator
+        return Owner(engine.kernel.documents.owner(of: CapabilityField.within(broader), in: document)).isOperator
+    }
+}
+
+extension Transaction {
+    /// Whether the caller's agent is one of the candidates for a task.
+    package func isCandidate(_ candidates: EventReaders.Candidates) -> Bool {
+        let agent = caller.agent ?? Name(caller.rights.subject)
+        return candidates.includes(agent) { engine.kernel.hasSkill($0, agent) }
     }
 }

@@ -43,7 +43,7 @@ package struct BlobView: ~Copyable, EngineView {
     }
 
     /// The blob for which `NodeError.blobIsSlow` was last thrown.
-    package var awaited: BlobDigest? { engine.awaitedBlob }
+    package var awaited: BlobDigest? { engine.blobs.awaited }
 
     /// Turns an upload into a blob. Write a reference to it in the same run of the handler.
     package func commit(_ staged: StagedBlob) throws(NodeError) { try engine.blobs.commit(staged, now: reaction.now) }
@@ -57,15 +57,17 @@ package struct BlobView: ~Copyable, EngineView {
 
     /// Asks the linked peers to confirm blobs. Write the references first. `BlobNotice.copied` follows for each peer.
     package func requestCopies(of digests: [BlobDigest], until deadline: Instant) -> BlobTicket {
-        engine.requestCopies(of: digests, until: deadline, now: reaction.now)
+        engine.blobs.requestCopies(of: digests, until: deadline, now: reaction.now, engine.kernel)
     }
 
     /// The nodes, including this one, that have the blobs and all entries that this node had at the request. This node
     /// has also applied all that they had when they confirmed. Nil once the request has ended.
-    package func copies(_ ticket: BlobTicket) -> Set<ReplicaID>? { engine.blobs.holders(ticket, me: engine.replica) }
+    package func copies(_ ticket: BlobTicket) -> Set<ReplicaID>? {
+        engine.blobs.holders(ticket, me: engine.kernel.replica)
+    }
 
     /// Ends a request before its deadline.
-    package func endCopies(_ ticket: BlobTicket) { engine.blobs.copies.outgoing[ticket] = nil }
+    package func endCopies(_ ticket: BlobTicket) { engine.blobs.endCopies(ticket) }
 
     /// See `BlobStore.erase`.
     package func erase(_ digest: BlobDigest) { engine.blobs.erase(digest) }
@@ -73,4 +75,41 @@ package struct BlobView: ~Copyable, EngineView {
 
 extension Transaction {
     package var blobs: BlobView { _read { yield BlobView(scope: scope, call) } }
+}
+
+extension BlobView {
+    private static let digestsPerErasure = 8_192
+
+    /// Makes every node delete at once those of the blobs that nothing refers to. Remove the references first. This is a
+    /// write, and cannot be staged.
+    package func eraseEverywhere(_ digests: some Sequence<BlobDigest>) {
+        let sorted = Set(digests).sorted()
+        for start in stride(from: 0, to: sorted.count, by: Self.digestsPerErasure) {
+            engine.append(.blobErasure, sorted[start...].prefix(Self.digestsPerErasure).flatMap(\.bytes), &reaction)
+        }
+    }
+
+    /// The blobs that the fields of a document refer to.
+    package func references(inDocument name: String) -> Set<BlobDigest> {
+        var (found, bytes) = (Set<BlobDigest>(), 0)
+        engine.kernel.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { _, value, _ in
+            found.formUnion(BlobDigest.references(in: value))
+            bytes += value.byteCount
+        }
+        engine.kernel.meter.charge(bytes: bytes)
+        return found
+    }
+}
+
+extension BlobView {
+    /// Whether an owner has sent this node a write that refers to a blob, since `stamp` and in time to account for the
+    /// blob's latest reference. False if the node has forgotten it.
+    package func isReferrer(_ owner: Name, of digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
+        engine.blobs.recentWrites.includes(owner, of: table[digest], since: stamp)
+    }
+
+    /// Whether this node has refused a result of an owner that refers to a blob, after it had applied the write `stamp`.
+    package func hasRefusedResult(of owner: Name, with digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
+        engine.blobs.recentWrites.hasRefusedResult(of: owner, with: digest, since: stamp)
+    }
 }

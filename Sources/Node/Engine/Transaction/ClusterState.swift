@@ -9,40 +9,40 @@ package struct ClusterState: ~Copyable, EngineView {
     // MARK: - This node
 
     /// This node's id as a member.
-    package var me: ReplicaID { engine.replica }
+    package var me: ReplicaID { engine.kernel.replica }
 
     /// The log that this node writes. Each start of a node begins another one.
     package var myLog: ReplicaID { logs.me }
 
     /// When this process started.
-    package var nodeStartedAt: Instant { engine.startedAt }
+    package var nodeStartedAt: Instant { engine.kernel.startedAt }
 
     /// When this node last started, or resumed after it was suspended.
-    package var awakeSince: Instant { engine.awakeSince }
+    package var awakeSince: Instant { engine.kernel.awakeSince }
 
     /// Whether this node's mode allows an activity (`NodeMode`). It is for the requests of clients and peers. Background
     /// work never asks: the core runs it only when it is allowed (`BackgroundWork`).
-    package func allows(_ activity: NodeMode.Activity) -> Bool { engine.allows(activity) }
+    package func allows(_ activity: NodeMode.Activity) -> Bool { engine.kernel.allows(activity) }
 
     /// For `Reconciler`, which the core runs.
-    package var backgroundLevel: BackgroundLevel { engine.backgroundLevel }
+    package var backgroundLevel: BackgroundLevel { engine.kernel.backgroundLevel }
 
     /// Refuse a request in a mode that forbids it. The core checks these for routes.
-    package func checkReadable() throws(NodeError) { try engine.checkReadable() }
-    package func checkWritable() throws(NodeError) { try engine.checkWritable() }
+    package func checkReadable() throws(NodeError) { try engine.kernel.checkReadable() }
+    package func checkWritable() throws(NodeError) { try engine.kernel.checkWritable() }
     /// For new content that does not arrive in a request or a command, whose writes check this by themselves.
-    package func checkDiskSpace() throws(NodeError) { try engine.checkDiskSpace() }
+    package func checkDiskSpace() throws(NodeError) { try engine.kernel.checkDiskSpace() }
     /// For the progress of work, whose writes are exempt from `checkDiskSpace`.
-    package func checkRoomForWork() throws(NodeError) { try engine.checkRoomForWork() }
+    package func checkRoomForWork() throws(NodeError) { try engine.kernel.checkRoomForWork() }
 
-    package var pubSubAddress: String { engine.pubSubAddress }
+    package var pubSubAddress: String { engine.kernel.pubSubAddress }
 
     /// Set while the work of a restored backup has yet to be paused. The node decides nothing until `finishPausingWork`.
-    package var restoredWork: RestoredWork? { engine.settings.restoredWork }
-    package mutating func finishPausingWork() { engine.settings.restoredWork = nil }
+    package var restoredWork: RestoredWork? { engine.kernel.settings.restoredWork }
+    package mutating func finishPausingWork() { engine.kernel.settings.restoredWork = nil }
 
     /// Whether every node knows a feature, so that it may be used.
-    package func has(_ feature: ClusterFeature) -> Bool { engine.cluster.version.active >= feature.version }
+    package func has(_ feature: ClusterFeature) -> Bool { engine.kernel.cluster.version.active >= feature.version }
 
     /// Throws 409 until every node knows a feature. `subject` is the singular subject of the message, such as
     /// "importing events".
@@ -55,53 +55,55 @@ package struct ClusterState: ~Copyable, EngineView {
     // MARK: - Members
 
     /// All members that this node knows, including itself and absent ones.
-    package var members: [Member] { engine.cluster.membership.members }
+    package var members: [Member] { engine.kernel.cluster.membership.members }
 
-    package func member(_ node: ReplicaID) -> Member? { engine.cluster.membership.member(node) }
+    package func member(_ node: ReplicaID) -> Member? { engine.kernel.cluster.membership.member(node) }
 
     /// The name of a node, or its id if no member has it.
-    package func name(of node: ReplicaID) -> String { engine.shownName(node) }
+    package func name(of node: ReplicaID) -> String { engine.kernel.shownName(node) }
 
     /// The node that writes a log.
     package func node(of log: ReplicaID) -> ReplicaID { logs.node(of: log) }
 
     /// Whether a node is a member that is alive or suspect.
-    package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
+    package func isPresent(_ node: ReplicaID) -> Bool { engine.kernel.isPresent(node) }
 
     /// Whether a node may still serve clients although it is not present. A dead member may only be cut off. One that
     /// has left in order has closed its connections, and one that was replaced or removed is no longer on the roster.
     package func mayBeCutOff(_ node: ReplicaID) -> Bool {
-        !isPresent(node) && engine.awayMembers.contains { $0.replica == node && $0.state != .left }
+        !isPresent(node) && engine.kernel.awayMembers.contains { $0.replica == node && $0.state != .left }
     }
 
     /// Whether an operator has removed a node from the cluster.
-    package func isRemoved(_ node: ReplicaID) -> Bool { engine.cluster.removed.contains(node) }
+    package func isRemoved(_ node: ReplicaID) -> Bool { engine.kernel.cluster.removed.contains(node) }
 
     /// This node and the members that are present.
-    package var presentNodes: Set<ReplicaID> { engine.cluster.membership.presentNodes }
+    package var presentNodes: Set<ReplicaID> { engine.kernel.cluster.membership.presentNodes }
 
     /// The peers to which this node has a link, in order.
-    package var linkedPeers: [ReplicaID] { engine.cluster.mesh.linkedPeers }
+    package var linkedPeers: [ReplicaID] { engine.kernel.cluster.mesh.linkedPeers }
 
     /// Increases whenever a member changes.
-    package var memberChangeCount: Int { engine.cluster.memberChanges }
+    package var memberChangeCount: Int { engine.kernel.cluster.memberChanges }
 
     /// Whether a member is suspect or dead, and was not removed.
     package var isMemberMissing: Bool {
-        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left && !isRemoved($0.replica) }
+        engine.kernel.cluster.membership.members.contains {
+            $0.state != .alive && $0.state != .left && !isRemoved($0.replica)
+        }
     }
 
     /// Whether all members of the roster are alive. Unlike `isMemberMissing`, it also considers members that have left with
     /// their disk, or have been dead for longer than `--forget-after`. Those may be running behind a partition.
-    package var isWholeRosterAlive: Bool { !isMemberMissing && engine.awayMembers.isEmpty }
+    package var isWholeRosterAlive: Bool { !isMemberMissing && engine.kernel.awayMembers.isEmpty }
 
     /// The other nodes on the roster that have a disk, including absent ones, in order.
     package var durablePeers: [ReplicaID] {
-        engine.cluster.roster.members.filter { $0.isDurable && $0.replica != me }.map(\.replica).sorted()
+        engine.kernel.cluster.roster.members.filter { $0.isDurable && $0.replica != me }.map(\.replica).sorted()
     }
 
     /// Throws 503 if this node is joining, and so lacks the cluster's state.
-    package func checkJoined() throws(NodeError) { try engine.checkJoined() }
+    package func checkJoined() throws(NodeError) { try engine.kernel.checkJoined() }
 
     /// The nodes that can coordinate work.
     package struct Availability {
@@ -116,22 +118,22 @@ package struct ClusterState: ~Copyable, EngineView {
     package var availability: Availability {
         // A member that was declared dead counts as reachable if it has a link, because the link can open before the
         // gossip that it is alive arrives.
-        let (linked, members) = (Set(engine.cluster.mesh.linkedPeers), engine.cluster.membership.members)
+        let (linked, members) = (Set(engine.kernel.cluster.mesh.linkedPeers), engine.kernel.cluster.membership.members)
         let reachable = Set(
             members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }.map(\.replica) + [me])
-        let unfit = members.filter(\.isImpaired).map(\.replica) + (engine.isLeaving ? [me] : [])
+        let unfit = members.filter(\.isImpaired).map(\.replica) + (engine.kernel.isLeaving ? [me] : [])
         let fit = reachable.subtracting(unfit)
-        let isLastResort = fit.isEmpty && engine.store.level != .ample && engine.problem == .diskFull
+        let isLastResort = fit.isEmpty && engine.kernel.diskLevel != .ample && engine.problem == .diskFull
         return Availability(
-            available: isLastResort ? reachable : fit, roster: Set(engine.cluster.roster.members.map(\.replica)),
-            hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
+            available: isLastResort ? reachable : fit, roster: Set(engine.kernel.cluster.roster.members.map(\.replica)),
+            hasMajority: engine.kernel.majority { reachable.contains($0.replica) }.isHere)
     }
 
     /// Whether a majority is reachable, and this node has applied the entries that its peers had when their links opened.
     /// False if it knows of present members but has no link yet.
     package var isCaughtUpWithMajority: Bool {
-        let isAlone = engine.cluster.membership.presentCount == 1
-        return (engine.cluster.replication.hasReadHandshakes ?? isAlone) && availability.hasMajority
+        let isAlone = engine.kernel.cluster.membership.presentCount == 1
+        return (engine.kernel.cluster.replication.hasReadHandshakes ?? isAlone) && availability.hasMajority
     }
 
     /// Whether a node is absent, all its logs have ended, and retention has dropped all their entries.
@@ -147,14 +149,14 @@ package struct ClusterState: ~Copyable, EngineView {
     package func succession(
         of holders: [ReplicaID], in document: String, needsRemoval: @autoclosure () -> Bool
     ) -> (gone: [ReplicaID], heir: ReplicaID)? {
-        let removed = engine.cluster.removed
+        let removed = engine.kernel.cluster.removed
         var gone = holders.filter { node in
             node != me && (removed.contains(node) || !isPresent(node) && logs.hasEnded(node: node))
         }
         // A node restored from a backup inherits nothing until it has rejoined its cluster, because it does not know
         // how much of the shares was spent since the backup.
-        guard !gone.isEmpty, !engine.isAwaitingJoin else { return nil }
-        let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
+        guard !gone.isEmpty, !engine.kernel.isAwaitingJoin else { return nil }
+        let (roster, needsRemoval) = (engine.kernel.cluster.roster, needsRemoval())
         gone.removeAll {
             roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAllWrites(outside: roster)
         }
@@ -171,10 +173,10 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The members' version vectors omit logs that have ended, so comparing vectors could miss the last entries of such
     /// a log. This node must therefore also have applied everything that its peers had when their links opened.
     private func knowsAllWrites(outside roster: Roster) -> Bool {
-        guard engine.cluster.replication.hasReadHandshakes != false else { return false }
+        guard engine.kernel.cluster.replication.hasReadHandshakes != false else { return false }
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
-            guard member.isPresent, let vector = engine.cluster.replication.vector(of: member.replica) else {
+            guard member.isPresent, let vector = engine.kernel.cluster.replication.vector(of: member.replica) else {
                 return false
             }
             return vector.entries.allSatisfy {
@@ -190,8 +192,8 @@ package struct ClusterState: ~Copyable, EngineView {
     /// and this node has not caught up with its writes since.
     package var mayBePartitioned: Bool {
         engine.partitions.isWatching
-            || engine.cluster.membership.absentMembers.contains {
-                $0.state == .dead && engine.cluster.roster.contains($0.replica)
+            || engine.kernel.cluster.membership.absentMembers.contains {
+                $0.state == .dead && engine.kernel.cluster.roster.contains($0.replica)
             }
     }
 
@@ -199,11 +201,11 @@ package struct ClusterState: ~Copyable, EngineView {
     package var partitionedSinceMs: UInt64? { engine.partitions.sinceMs }
 
     /// Adds a conflict to the report that is published when the current partition has healed.
-    package mutating func noteConflict(_ conflict: Conflict) { engine.noteConflict(conflict) }
+    package mutating func noteConflict(_ conflict: Conflict) { engine.partitions.noteConflict(conflict) }
 
     /// Delays that report, if there is one, while a service reads the details of a document from a blob.
     package func beginExamination(of document: String) {
-        if engine.partitions.isWatching { engine.partitions.unexamined.insert(document) }
+        engine.partitions.beginExamination(of: document)
     }
 
     /// Whether the report waits for a document. Its service must read its details, even if they have moved again.
@@ -212,9 +214,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Ends that wait, and returns whether there was one. The report is incomplete unless the details were read.
     @discardableResult
     package func endExamination(of document: String, wasRead: Bool) -> Bool {
-        guard engine.partitions.unexamined.remove(document) != nil else { return false }
-        if !wasRead { engine.notePartialHeal() }
-        return true
+        engine.partitions.endExamination(of: document, wasRead: wasRead)
     }
 
     // MARK: - Coordinators
@@ -223,23 +223,23 @@ package struct ClusterState: ~Copyable, EngineView {
     /// that is present and healthy. Otherwise all nodes that see the same members choose the same one. It is this
     /// node only once the previous coordinator has handed over.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
-        engine.coordinator(of: Array(key.utf8), preferred: preferred)
+        engine.handover.coordinator(of: Array(key.utf8), preferred: preferred, engine.kernel)
     }
 
     /// The names of the documents that services must not process because they have crashed nodes, sorted. The
     /// `Quarantine` service sets them.
     package var quarantined: [Name] {
-        get { engine.quarantined.map { Name(bytes: $0) }.sorted() }
-        set { engine.quarantined = Set(newValue.map(\.bytes)) }
+        get { engine.kernel.quarantined.map { Name(bytes: $0) }.sorted() }
+        set { engine.kernel.quarantined = Set(newValue.map(\.bytes)) }
     }
 
     /// Whether services must not process a document, because doing so has crashed a node.
     package func isQuarantined(_ kind: DocumentKind, _ key: Name) -> Bool {
-        !engine.quarantined.isEmpty && engine.quarantined.contains(Array(kind.name(key).utf8))
+        !engine.kernel.quarantined.isEmpty && engine.kernel.quarantined.contains(Array(kind.name(key).utf8))
     }
 
     /// The quorum according to the failure detector, which may be out of date.
-    package var majority: Majority { engine.majority }
+    package var majority: Majority { engine.kernel.majority }
 
     /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
     /// count as reachable.
@@ -249,7 +249,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// From then on, a node with an earlier creation learns of this one before it can confirm anything (`Quorum.majority`).
     /// This is the first phase of Paxos, with the creation as the ballot.
     package mutating func leasedMajority(for document: DocumentID? = nil) -> Majority {
-        engine.leasedMajority(for: document, &reaction)
+        engine.lease.leasedMajority(for: document, &engine.peerWaits, &engine.kernel, &reaction)
     }
 
     /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
@@ -262,44 +262,46 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Ask for a majority only with the lease (`leasedMajority`); `Occurrence.stored` follows. For a peer, ask again in
     /// a route's `confirm`.
     package mutating func isStored(_ field: String, of kind: DocumentKind, _ key: Name, by quorum: Quorum) -> Bool {
-        engine.isStored(field, of: kind, key, by: quorum, &reaction)
+        engine.peerWaits.isStored(field, of: kind, key, by: quorum, &engine.kernel, &reaction)
     }
 
     /// How long a request waits for the writes of a peer, in milliseconds.
-    package static let patienceMs: UInt64 = 1_000
+    package static let patienceMs = PeerWaits.patienceMs
 
     /// Whether a linked peer may have written something before `time` that this node has yet to apply. If so, the peers
     /// are asked for their last entries, and `WaitKey.peers` follows. Handlers use `Response.catchUp`.
     package mutating func awaitsPeers(before time: Instant) -> Bool {
-        linkedPeers.count { engine.awaitsWrites(of: $0, before: time, &reaction) } > 0
+        linkedPeers.count { engine.peerWaits.awaitsWrites(of: $0, before: time, &engine.kernel, &reaction) } > 0
     }
 
     /// The linked peers for which `awaitsPeers` has stopped waiting.
     package func unreadPeers(before time: Instant) -> [ReplicaID] {
-        linkedPeers.filter { peer in engine.peerWaits.readings[peer]?.readUntil.map { $0 < time } ?? true }
+        linkedPeers.filter { !engine.peerWaits.hasRead($0, until: time) }
     }
 
     // MARK: - Stamps
 
     /// The time on the hybrid logical clock, in milliseconds. It can be ahead of the wall clock.
-    package var stampMs: UInt64 { engine.cluster.stampMs(reaction.now) }
+    package var stampMs: UInt64 { engine.kernel.cluster.stampMs(reaction.now) }
 
     /// A lower limit for the hybrid clock value (`HybridTimestamp.time`) of this node's next write.
     package var earliestStampTime: UInt64 {
-        max((engine.nowMs(reaction) + engine.cluster.leadMs) << 16, engine.cluster.hybrid.last)
+        max((engine.kernel.nowMs(reaction) + engine.kernel.cluster.leadMs) << 16, engine.kernel.cluster.hybrid.last)
     }
 
     /// A stamp that no other node or call gets, for names that must be unique and ordered by time.
-    package mutating func uniqueStamp() -> HybridTimestamp { engine.nextStamp(now: reaction.now) }
+    package mutating func uniqueStamp() -> HybridTimestamp { engine.kernel.nextStamp(now: reaction.now) }
 
     /// Whether this node has found that its wall clock is far ahead of its peers' clocks.
-    package var isClockFarAhead: Bool { engine.cluster.isClockFarAhead }
+    package var isClockFarAhead: Bool { engine.kernel.cluster.isClockFarAhead }
 
     // MARK: - Deleting by age
 
     /// Nil if this node's mode lets it delete by age. Otherwise the time at which to check again, in milliseconds since
     /// the Unix epoch.
-    package var clockDoubtMs: UInt64? { engine.allows(.deleteByAge) ? nil : engine.nowMs(reaction) + 10_000 }
+    package var clockDoubtMs: UInt64? {
+        engine.kernel.allows(.deleteByAge) ? nil : engine.kernel.nowMs(reaction) + 10_000
+    }
 
     /// The point up to which all members of the roster have applied all writes. Data from before it can be deleted
     /// safely.
@@ -314,53 +316,55 @@ package struct ClusterState: ~Copyable, EngineView {
 
     package var stability: Stability {
         Stability(
-            settledMs: engine.cluster.settledMs, awaitsAbsent: engine.cluster.awaitsAbsent,
-            bytesForAbsent: engine.bytesForAbsent)
+            settledMs: engine.kernel.cluster.settledMs, awaitsAbsent: engine.kernel.cluster.awaitsAbsent,
+            bytesForAbsent: engine.kernel.bytesForAbsent)
     }
 
     /// Whether the roster has no other node.
-    package var isOnlyMember: Bool { engine.cluster.roster.members.allSatisfy { $0.replica == me } }
+    package var isOnlyMember: Bool { engine.kernel.cluster.roster.members.allSatisfy { $0.replica == me } }
 
     /// Whether this node has applied all writes up to a stamp, including those of absent members.
-    package func hasAllWrites(through stamp: HybridTimestamp) -> Bool { stamp.time <= engine.cluster.completeTime }
+    package func hasAllWrites(through stamp: HybridTimestamp) -> Bool {
+        stamp.time <= engine.kernel.cluster.completeTime
+    }
 
     /// Whether this node has applied a write, even if its log has ended.
     package func hasApplied(_ stamp: HybridTimestamp) -> Bool { logs.hasApplied(stamp) }
 
     /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,
-    /// `Counters.compactedEarly` records that.
+    /// `NodeCounters.compactedEarly` records that.
     ///
     /// The deletion takes effect right after the document's last write, so it spares a document of the same name that a
     /// partitioned node has created since. If some member may lack that write, the deletion takes effect now instead:
     /// that member may still be doing the work, and its fields would otherwise stay in memory without a document.
     @discardableResult
     package mutating func forgetFinished(_ document: String) throws(NodeError) -> HybridTimestamp {
-        let last: HybridTimestamp? = engine.documents.fields(of: document).map(\.stamp).max()
-        let isSettled = (last?.milliseconds ?? 0) <= engine.cluster.settledMs
-        let isEarly = engine.cluster.awaitsAbsent && !isSettled
+        let last: HybridTimestamp? = engine.kernel.documents.fields(of: document).map(\.stamp).max()
+        let isSettled = (last?.milliseconds ?? 0) <= engine.kernel.cluster.settledMs
+        let isEarly = engine.kernel.cluster.awaitsAbsent && !isSettled
         var change = DocumentMap.Change.remove
-        if isSettled, let last, let created = engine.documents.created(document) {
+        if isSettled, let last, let created = engine.kernel.documents.created(document) {
             change = .expireDocument(written: max(last, created))
         }
         let stamp = try engine.put(document, [change], &reaction)
-        if isEarly { engine.counters.compactedEarly += 1 }
+        if isEarly { engine.kernel.counters.compactedEarly += 1 }
         return stamp
     }
 
     // MARK: - Keys and tenants
 
     /// Whether this node has been away for so long that it may not know yet that a token was revoked.
-    package var mayLackRevocations: Bool { engine.mayLackRevocations }
+    package var mayLackRevocations: Bool { engine.kernel.mayLackRevocations }
 
     /// The cluster's keys; nil if it has none.
-    package var keyRing: KeyRing? { engine.cluster.secrets?.authorizingRing }
+    package var keyRing: KeyRing? { engine.kernel.cluster.secrets?.authorizingRing }
 
     /// The cut-off of the latest revocation of the cluster key; nil if there was none, or this node has no keyset yet.
-    package var tokenCutoff: TokenCutoff? { engine.cluster.secrets?.ring.keyset?.cutoff }
+    package var tokenCutoff: TokenCutoff? { engine.kernel.cluster.secrets?.ring.keyset?.cutoff }
 
     /// Replaces the keys that this node trusts from one source, and returns the previous ones.
     package mutating func trust(_ signers: Set<String>, from source: SignerSource) -> Set<String> {
-        engine.settings.signers.updateValue(signers, forKey: source) ?? []
+        engine.kernel.settings.signers.updateValue(signers, forKey: source) ?? []
     }
 
     /// Notifies the server of the tenants for which it must run a core.
@@ -372,20 +376,20 @@ package struct ClusterState: ~Copyable, EngineView {
     /// nor retransmitted. Returns false if the peer is unreachable.
     @discardableResult
     package mutating func send(_ type: Frame.FrameType, to peer: ReplicaID, _ body: (inout [UInt8]) -> Void) -> Bool {
-        engine.send(type, to: peer, &reaction, body)
+        engine.kernel.send(type, to: peer, &reaction, body)
     }
 
     /// Sends a frame to the same service at all linked peers. A service that broadcasts changes of its soft state
     /// sends the whole state to a peer on `Occurrence.linked`.
     package mutating func broadcast(_ type: Frame.FrameType, _ body: [UInt8]) {
-        engine.broadcast(type, body, &reaction)
+        engine.kernel.broadcast(type, body, &reaction)
     }
 
     /// The bytes that wait to be sent to a peer.
-    package func unsentBytes(to peer: ReplicaID) -> Int { engine.cluster.unsentBytes(to: peer) }
+    package func unsentBytes(to peer: ReplicaID) -> Int { engine.kernel.cluster.unsentBytes(to: peer) }
 
     /// Closes the link to a peer that has sent a malformed frame.
     package mutating func closeLink(to peer: ReplicaID, _ reason: String) {
-        engine.closeLink(to: peer, reason, &reaction)
+        engine.kernel.closeLink(to: peer, reason, &reaction)
     }
 }

@@ -18,7 +18,7 @@ package struct Connections: ~Copyable, EngineView {
     }
 
     /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
-    package func caller(of session: SessionID) -> Caller { engine.caller(of: session) }
+    package func caller(of session: SessionID) -> Caller { engine.sessions.currentCaller(of: session) }
 
     /// Sets the agent of a session. The caller's right to act as that agent is not checked here.
     package mutating func identify(_ session: SessionID, as agent: Name) {
@@ -26,7 +26,7 @@ package struct Connections: ~Copyable, EngineView {
         engine.presence.identify(session, agent)
         // Choose the session's delivery channel again, because the chat messages that it may see depend on its agent.
         engine.sessions.setChannel(session, into: &reaction.effects)
-        engine.notifications.occurrences.append(.opened(session, agent: agent))
+        engine.kernel.notifications.occurrences.append(.opened(session, agent: agent))
     }
 
     /// Replaces the rights of a session. A consumer of a queue group is disconnected instead if its grants change.
@@ -45,19 +45,19 @@ package struct Connections: ~Copyable, EngineView {
     }
 
     /// The last entry that this node has written; nil if there is none.
-    package var lastWrite: EntryName? { engine.lastOwnEntry }
+    package var lastWrite: EntryName? { engine.kernel.lastOwnEntry }
 
     /// Holds back the message that was just sent until a peer has this node's entries up to `entry`, or without one all
     /// that this node has applied.
     package mutating func holdConfirmation(
         to session: SessionID, of entry: EntryName? = nil, else failure: AckWaits.Confirmation.Failure
-    ) { engine.holdConfirmation(to: session, of: entry, else: failure, &reaction) }
+    ) { engine.acks.holdConfirmation(to: session, of: entry, else: failure, &engine.blobs, &engine.kernel, &reaction) }
 
     // MARK: - Opening and leaving
 
     /// Refuses new streams while the node leaves. `openStream` does so too; this is for a handler that writes first.
     package func checkOpen() throws(NodeError) {
-        guard case .staying = engine.departure else {
+        guard case .staying = engine.kernel.departure else {
             throw NodeError(.unavailable, "this node is leaving the cluster; connect to another node")
         }
     }
@@ -83,20 +83,22 @@ package struct Connections: ~Copyable, EngineView {
         try Sessions.checkChatSubscription([filter], agent)
         var resume: Resume?
         if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
-            resume = try engine.begin(seen, now: reaction.now)
+            resume = try Replays.begin(seen, now: reaction.now, engine.history, &engine.kernel)
         }
         let session = try openStream(request, agent: agent)
         try engine.sessions.subscribe(session, [filter], wantsCursors: true, resume: resume, into: &reaction.effects)
-        guard resume == nil else { return engine.sendResumed(session, &reaction) }
+        guard resume == nil else { return Replays.sendResumed(session, engine.sessions, &reaction) }
         // With this cursor the client can resume even if no event follows.
-        let frame = EventFrame.append(cursor: engine.cursorText(of: session), .eventStream, into: &reaction.bytes)
+        let frame = EventFrame.append(
+            cursor: engine.delivery.cursorText(of: session, engine.sessions, engine.kernel), .eventStream,
+            into: &reaction.bytes)
         reaction.effects.append(.send(session, frame))
     }
 
     /// After `Occurrence.leaving`, keeps the clients connected until a time, within the engine's own limit. The node
     /// leaves when the times of all services have passed.
     package mutating func postponeLeaving(to due: Instant, for service: any ~Copyable.Type) {
-        engine.departure.postpone(to: due, for: service)
+        engine.kernel.departure.postpone(to: due, for: service)
     }
 
     // MARK: - Subscriptions
@@ -104,7 +106,10 @@ package struct Connections: ~Copyable, EngineView {
     /// Adds filters to a session, and sends `subscribed` if there is a `ref` or a cursor.
     package mutating func subscribe(
         _ session: SessionID, to filters: [Filter], cursor: CursorRequest, ref: [UInt8]?
-    ) throws(NodeError) { try engine.subscribe(session, filters, cursor, ref: ref, &reaction) }
+    ) throws(NodeError) {
+        try engine.delivery.subscribe(
+            session, filters, cursor, ref: ref, &engine.sessions, engine.history, &engine.kernel, &reaction)
+    }
 
     /// Ends the subscription to all SEMP events that a session has until it first subscribes.
     package mutating func endDefaultSubscription(of session: SessionID) throws(NodeError) {
@@ -123,15 +128,17 @@ package struct Connections: ~Copyable, EngineView {
     package mutating func send(
         _ type: StaticString, to session: SessionID, ref: [UInt8]? = nil, name: StaticString? = nil,
         _ fields: (inout [UInt8]) -> Void = { _ in }
-    ) { engine.send(type, to: session, ref: ref, name: name, &reaction, fields) }
+    ) { engine.sessions.send(type, to: session, ref: ref, name: name, &reaction, fields) }
 
     /// Sends `{"type":"event",…,"data":…}` with an event, which the session must be allowed to read.
     /// `fields` appends further fields, each with a leading comma.
     package mutating func send(_ event: FoundEvent, to session: SessionID, _ fields: (inout [UInt8]) -> Void) {
-        engine.send("event", to: session, ref: nil, name: "message", &reaction) { out in
+        engine.sessions.send("event", to: session, ref: nil, name: "message", &reaction) { out in
             fields(&out)
             out.append(constant: ",\"data\":")
-            _ = LogReader(scope: scope).read(event, for: engine.caller(of: session)) { out.append(copying: $0) }
+            _ = LogReader(scope: scope).read(event, for: engine.sessions.currentCaller(of: session)) {
+                out.append(copying: $0)
+            }
         }
     }
 
@@ -169,7 +176,9 @@ package struct Connections: ~Copyable, EngineView {
     // MARK: - Private events, live (`Service.deliver`) and on `Occurrence.resuming`
 
     /// Whether live delivery in this input has stopped at or before a position. Clients then get the event by resuming.
-    package func isDeliveryStopped(at position: Int) -> Bool { engine.fanOut.stoppedAt.map { $0 <= position } ?? false }
+    package func isDeliveryStopped(at position: Int) -> Bool {
+        engine.delivery.fanOut.stoppedAt.map { $0 <= position } ?? false
+    }
 
     /// Sends the JSON of the event at a position on some channels. Channels with the same form share a frame.
     package mutating func broadcast(privateEvent json: [UInt8], at position: Int, on channels: [ChannelID]) {
@@ -181,7 +190,8 @@ package struct Connections: ~Copyable, EngineView {
                 broadcast(known.frame, on: channel, position: position)
                 continue
             }
-            let cursor = form != .webSocket || wantsCursors ? engine.cursorText(through: position) : nil
+            let cursor =
+                form != .webSocket || wantsCursors ? engine.delivery.cursorText(through: position, engine.kernel) : nil
             let new = frame { out, _ in
                 let start = out.count
                 EventFrame.open(form, cursor ?? [], into: &out)
@@ -213,7 +223,7 @@ package struct Connections: ~Copyable, EngineView {
         EventFrame.open(state.form, cursor, into: &reaction.bytes)
         event(&reaction.bytes)
         EventFrame.close(state.form, from: start, cursor: state.wantsCursors ? cursor : nil, into: &reaction.bytes)
-        engine.counters.replayed += 1
+        engine.kernel.counters.replayed += 1
         resume.sentBytes += reaction.bytes.count - start
         engine.sessions.setResume(session, resume)
         reaction.effects.append(.send(session, start..<reaction.bytes.count))
@@ -226,34 +236,22 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Whether a resuming client has seen another copy of an event, or was just sent one.
     package func hasSeenCopy(ofEventAt position: Int, _ session: SessionID) -> Bool {
-        engine.sessions[session]?.resume.map { engine.hasSeenCopy(ofEventAt: position, $0) } ?? true
+        engine.sessions[session]?.resume.map { Replays.hasSeenCopy(ofEventAt: position, $0, engine.kernel) } ?? true
     }
 
     // MARK: - Waiting requests
 
     /// The requests that wait for their responses, in order.
     package var waitingCallers: [(id: RequestID, caller: Caller)] {
-        engine.deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
+        engine.responses.deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
     }
 
     /// Refuses a waiting request.
     package mutating func dismiss(_ id: RequestID, _ error: NodeError) {
-        engine.refuse(id, error, &reaction)
-        engine.completeRefusal(id, &reaction)
-        engine.notifications.occurrences.append(.abandoned(id))
+        engine.kernel.refuse(id, error, &reaction)
+        engine.responses.completeRefusal(id, &reaction)
+        engine.kernel.notifications.occurrences.append(.abandoned(id))
     }
-}
-
-/// The next thing that a service has to do for a resuming client.
-package enum ResumeStep {
-    /// Nothing: the client has caught up, or must first read the events already sent.
-    case done
-    /// Call `Connections.add(missed:to:)` with the positions of private events from here on that the client may see.
-    case needsPositions(from: Int)
-    /// Send the private event at this position with `Connections.sendMissed`, unless the client has seen it.
-    case show(position: Int)
-    /// Send this private event with `Connections.sendMissed`, if the client may see it.
-    case showArchived(ArchivedEvent)
 }
 
 /// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
@@ -266,5 +264,40 @@ extension SessionID {
         if let last { return SessionID(last.rawValue + 1) }
         let random = Array(tx.newID().text.utf8)
         return SessionID((XXH64.hash(random.span.bytes) | 1 << 63) & ~(1 << 40 - 1))
+    }
+}
+
+extension Connections {
+    /// Counts a subscriber that a service serves itself, or with -1 its end. The service gets `Occurrence.liveEvent`.
+    package func countSubscriber(to pattern: AddressPattern, times: Int) {
+        engine.sessions.countSubscriber(to: pattern, times: times)
+    }
+}
+
+extension Connections {
+    /// Responds to a request whose handler has returned `.sent` without a response.
+    package mutating func relay(_ id: RequestID, status: Int, headers: [(name: String, value: String)], body: [UInt8]) {
+        engine.responses.forget(id)
+        emit(id.rawValue, .response(status: UInt16(clamping: status), headers: headers), body)
+    }
+
+    /// Begins a chunked response to such a request. It is still dismissed if its caller's rights change.
+    package mutating func beginRelay(_ id: RequestID, headers: [(name: String, value: String)]) {
+        emit(id.rawValue, .head(headers))
+    }
+
+    package mutating func relay(_ id: RequestID, chunk: [UInt8]) { emit(id.rawValue, .chunk, chunk) }
+
+    package mutating func endRelay(_ id: RequestID, isComplete: Bool) {
+        engine.responses.forget(id)
+        emit(id.rawValue, .end(isComplete: isComplete))
+    }
+
+    package mutating func send(binary message: [UInt8], to session: SessionID, waitsForDisk: Bool) {
+        emit(session.rawValue, .message(waitsForDisk: waitsForDisk), message)
+    }
+
+    private func emit(_ connection: UInt64, _ kind: Relayed.Kind, _ bytes: [UInt8] = []) {
+        reaction.effects.append(.relay(Relayed(connection: connection, kind: kind, bytes: bytes)))
     }
 }

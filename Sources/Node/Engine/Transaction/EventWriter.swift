@@ -8,20 +8,23 @@ package struct EventWriter: ~Copyable, EngineView {
     // MARK: - Posting
 
     /// The maximum number of events in one request.
-    package static let maximumEvents = Engine.maximumListedEvents
+    package static let maximumEvents = EventList.maximumCount
 
     /// Stores a `traceparent` header, if it is valid, with the events that are accepted from now on. Call it with nil before
     /// the handler returns.
-    package func keep(_ header: String?) { engine.currentRequest.traceparent = header.flatMap(TraceContext.normalized) }
+    package func keep(_ header: String?) {
+        engine.kernel.currentRequest.traceparent = header.flatMap(TraceContext.normalized)
+    }
 
     /// Lets the events that are accepted from now on be live. Call `endLiveEvents` before the handler returns.
     ///
     /// - Parameter waivingAck: Whether the request's acknowledgement level applies only to its stored events.
     package func beginLiveEvents(waivingAck: Bool) {
-        engine.currentRequest.liveEvents = LiveEventRule(ack: waivingAck ? .local : engine.currentRequest.ackLevel)
+        engine.kernel.currentRequest.liveEvents = LiveEventRule(
+            ack: waivingAck ? .local : engine.kernel.currentRequest.ackLevel)
     }
 
-    package func endLiveEvents() { engine.currentRequest.liveEvents = .refused }
+    package func endLiveEvents() { engine.kernel.currentRequest.liveEvents = .refused }
 
     /// Accepts one SEMP or bus event.
     @discardableResult package mutating func accept(_ json: RawSpan) throws(NodeError) -> AcceptedEvent {
@@ -33,10 +36,10 @@ package struct EventWriter: ~Copyable, EngineView {
         let text = event.bytes
         let json = text.span.bytes
         try checkReferences(in: json)
-        try engine.checkWritable()
-        engine.currentRequest.liveEvents = .allowed
+        try engine.kernel.checkWritable()
+        engine.kernel.currentRequest.liveEvents = .allowed
         defer { endLiveEvents() }
-        return try engine.accept(bus: try engine.busDraft(event.fields, json), json, &reaction)
+        return try engine.accept(bus: try engine.intake.busDraft(event.fields, json, engine.kernel), json, &reaction)
     }
 
     /// Accepts one SEMP or bus event.
@@ -54,27 +57,15 @@ package struct EventWriter: ~Copyable, EngineView {
     }
 
     private func response(to accepted: AcceptedEvent) -> (status: UInt16, event: [UInt8]) {
-        let text = engine.scratch
+        let text = engine.kernel.scratch
         return (accepted.status, accepted.position == nil ? [] : text.span.bytes.array)
     }
 
     /// Accepts one SEMP or bus event and responds with it.
     package mutating func post(_ json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
         let accepted = try engine.accept(json, &reaction)
-        let text = engine.scratch
+        let text = engine.kernel.scratch
         reaction.reply(id, Reply(status: accepted.status)) { $0.append(copying: text.span.bytes) }
-    }
-
-    /// Accepts all events of a JSON array or none, and responds with the result of each.
-    package mutating func post(array json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
-        let results = try engine.postList(json, &reaction)
-        reaction.reply(id) { $0 += results }
-    }
-
-    /// Accepts or refuses the event on each line, and responds with the result of each.
-    package mutating func post(lines text: RawSpan, respondingTo id: RequestID) throws(NodeError) {
-        let results = try engine.postLines(text, &reaction)
-        reaction.reply(id) { $0 += results }
     }
 
     /// Accepts the event that was scanned in a session's message, and sends `published` once the level is reached.
@@ -82,12 +73,13 @@ package struct EventWriter: ~Copyable, EngineView {
         _ fields: borrowing EventFields, in message: RawSpan, ack level: AckLevel, confirmingTo session: SessionID,
         ref: [UInt8]?
     ) throws(NodeError) {
-        let goal = try engine.goal(of: level)
-        try engine.checkWritable()
-        engine.currentRequest.liveEvents = LiveEventRule(ack: level)
+        let goal = try engine.acks.goal(of: level, &engine.kernel)
+        try engine.kernel.checkWritable()
+        engine.kernel.currentRequest.liveEvents = LiveEventRule(ack: level)
         defer { endLiveEvents() }
         let accepted = try engine.accept(fields, message, &reaction)
-        engine.confirmPublished(session, ref: ref, accepted, goal, &reaction)
+        engine.acks.confirmPublished(
+            session, ref: ref, accepted, goal, engine.sessions, &engine.blobs, &engine.kernel, &reaction)
     }
 
     /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
@@ -100,34 +92,36 @@ package struct EventWriter: ~Copyable, EngineView {
 
     /// Throws if `post` would, and writes nothing.
     package mutating func check(_ draft: some EventDraft, _ json: RawSpan) throws(NodeError) {
-        engine.beginDryRun()
-        defer { engine.endDryRun() }
+        engine.kernel.beginDryRun()
+        defer { engine.kernel.endDryRun() }
         _ = try post(draft, json)
     }
 
     /// Refuses an event that refers to a blob which this node lacks. The core checks the bodies of requests and commands,
     /// so only events from other protocols need this.
     package func checkReferences(in json: RawSpan) throws(NodeError) {
-        if ReferenceScan.mayFind(in: json) { try engine.admitReferences(in: json, now: reaction.now) }
+        if ReferenceScan.mayFind(in: json) {
+            try BlobReferences.admit(in: json, now: reaction.now, &engine.quotas, &engine.blobs, &engine.kernel)
+        }
     }
 
     /// Refuses a topic on which the caller may not publish.
-    package func checkMayPublish(on topic: String) throws(NodeError) { try engine.checkMayPublish(on: topic) }
+    package func checkMayPublish(on topic: String) throws(NodeError) { try engine.kernel.checkMayPublish(on: topic) }
 
     /// Whether only nodes publish on a topic, given as canonical JSON text.
-    package func isReserved(topic: RawSpan) -> Bool { engine.declarations.isReserved(topic) }
+    package func isReserved(topic: RawSpan) -> Bool { engine.kernel.declarations.isReserved(topic) }
 
     /// Replaces the schemas against which the `data` of bus events is validated.
-    package mutating func enforce(_ rules: [PayloadRule: PayloadSchema]) { engine.payloadRules = rules }
+    package mutating func enforce(_ rules: [PayloadRule: PayloadSchema]) { engine.intake.enforce(rules) }
 
     // MARK: - In the node's name
 
     /// Publishes a dead letter in the node's name. The JSON may be nested more deeply than a client's event.
     package mutating func publish(deadLetter json: RawSpan, id: UUID) throws(NodeError) {
-        try engine.checkWritable()
-        let draft = try engine.busDraft(BusFields(json, isStored: true), json)
-        try engine.admitToBacklogs(draft, json)
+        try engine.kernel.checkWritable()
+        let draft = try engine.intake.busDraft(BusFields(json, isStored: true), json, engine.kernel)
+        try engine.retained.admitToBacklogs(draft, json, engine.kernel)
         try engine.writeEvent(draft, json, id: id, &reaction)
-        engine.counters.accepted += 1
+        engine.kernel.counters.accepted += 1
     }
 }

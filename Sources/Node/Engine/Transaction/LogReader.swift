@@ -15,7 +15,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// hide it, or if it is an `ImportedEvent`.
     @discardableResult
     package func read<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
-        engine.isImported(position) ? nil : readHistory(at: position, for: reader, body)
+        engine.kernel.isImported(position) ? nil : readHistory(at: position, for: reader, body)
     }
 
     /// Like `read(at:for:_:)`, for a search result.
@@ -29,7 +29,7 @@ package struct LogReader: ~Copyable, EngineView {
     /// Like `read`, and includes imported events. Use it to show an event, and never to act on one.
     @discardableResult
     package func readHistory<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
-        engine.readEvent(at: position, for: reader, body)
+        engine.kernel.readEvent(at: position, for: reader, body)
     }
 
     package func readHistory<Result>(_ event: FoundEvent, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
@@ -37,12 +37,14 @@ package struct LogReader: ~Copyable, EngineView {
         case .memory(let position): return readHistory(at: position, for: reader, body)
         case .archive(let archived):
             let json = archived.json
-            engine.meter.charge(steps: 4, bytes: 2 * json.count)
+            engine.kernel.meter.charge(steps: 4, bytes: 2 * json.count)
             return mayRead(archived.view, json.span.bytes, for: reader) ? body(json.span.bytes) : nil
         }
     }
 
-    package func isReadable(_ position: Int, for reader: Caller) -> Bool { engine.isReadable(position, for: reader) }
+    package func isReadable(_ position: Int, for reader: Caller) -> Bool {
+        engine.kernel.isReadable(position, for: reader)
+    }
 
     package func isReadable(_ event: FoundEvent, for reader: Caller) -> Bool {
         if case .memory(let position) = event.source { return isReadable(position, for: reader) }
@@ -50,47 +52,47 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
-        engine.mayRead(event, json, for: reader)
+        engine.kernel.mayRead(event, json, for: reader)
     }
 
     /// Whether a reader may see the event in the `data` of a dead letter.
     package func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {
-        engine.mayRead(enclosed: event, in: data, for: reader)
+        engine.kernel.mayRead(enclosed: event, in: data, for: reader)
     }
 
     /// Refuses a filter that can match an address that the caller may not read.
-    package func checkMayRead(all filter: Filter) throws(NodeError) { try engine.checkMayRead(all: filter) }
+    package func checkMayRead(all filter: Filter) throws(NodeError) { try engine.kernel.checkMayRead(all: filter) }
 
     /// The grant that a reader lacks for the resource on which a topic reports (`Report`); nil if none is missing.
     package func missingGrant(toRead topic: Name, _ reader: Caller) -> String? {
-        engine.missingGrant(toRead: topic.text, reader)
+        engine.kernel.missingGrant(toRead: topic.text, reader)
     }
 
     // MARK: - Finding
 
     /// Finds positions by kind, address, trace and id.
-    package var index: EventIndex { _read { yield engine.index } }
+    package var index: EventIndex { _read { yield engine.kernel.index } }
 
     /// The position of an event; nil if its key is unknown. The entry itself may have been dropped.
-    package func position(of key: EventKey) -> Int? { engine.index.newest(key, log: logs) }
+    package func position(of key: EventKey) -> Int? { engine.kernel.index.newest(key, log: logs) }
 
     /// Like `position(of:)`, for each address at which an id is used. The oldest event is first.
     package func uses(of id: UUID) -> [Int] {
-        let found = engine.index.uses(of: id, log: logs)
-        engine.meter.charge(steps: 4 * found.count)
+        let found = engine.kernel.index.uses(of: id, log: logs)
+        engine.kernel.meter.charge(steps: 4 * found.count)
         return found
     }
 
     /// Like `position(of:)`, but nil if a new event with this id would not be a duplicate.
     package func original(of key: EventKey) -> Int? {
-        position(of: key).flatMap { engine.isInWindow($0, reaction) ? $0 : nil }
+        position(of: key).flatMap { engine.kernel.isInWindow($0, reaction) ? $0 : nil }
     }
 
     /// The local position of the event with this sequence number in a log; nil if this node has not applied it yet, or
     /// retention has dropped it.
     package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {
-        guard let position = engine.heldPosition(of: log, sequence), position < engine.index.end,
-            holds(position), engine.index.jsonOffset(at: position) != nil
+        guard let position = engine.kernel.heldPosition(of: log, sequence), position < engine.kernel.index.end,
+            holds(position), engine.kernel.index.jsonOffset(at: position) != nil
         else { return nil }
         return position
     }
@@ -101,7 +103,7 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     /// The other copies of an event, which nodes have accepted under the same id within ten minutes.
-    package func copies(of position: Int) -> [Int] { engine.copies(of: position) }
+    package func copies(of position: Int) -> [Int] { engine.kernel.copies(of: position) }
 
     // MARK: - Entries
 
@@ -109,7 +111,7 @@ package struct LogReader: ~Copyable, EngineView {
     package var positions: Range<Int> { logs.start..<logs.end }
 
     /// The first position from `position` on that may hold an entry.
-    package func nextStored(from position: Int) -> Int { engine.nextStored(from: position) }
+    package func nextStored(from position: Int) -> Int { engine.kernel.nextStored(from: position) }
 
     /// Whether `stamp(at:)` and `name(ofEntryAt:)` work for a position. They do for a while after its entry is dropped.
     package func hasStamp(at position: Int) -> Bool {
@@ -120,13 +122,13 @@ package struct LogReader: ~Copyable, EngineView {
     package var heldCount: Int { logs.heldEntries + logs.keptCount }
 
     /// Changes whenever events of a kind may have been dropped or deleted.
-    package func removalCount(of kind: EventKind) -> Int { engine.history.removals[Int(kind.rawValue)] }
+    package func removalCount(of kind: EventKind) -> Int { engine.retained.removals[Int(kind.rawValue)] }
 
-    package func holds(_ position: Int) -> Bool { engine.holds(position) }
+    package func holds(_ position: Int) -> Bool { engine.kernel.holds(position) }
 
-    package func stamp(at position: Int) -> HybridTimestamp { engine.stamp(at: position) }
+    package func stamp(at position: Int) -> HybridTimestamp { engine.kernel.stamp(at: position) }
 
-    package func name(ofEntryAt position: Int) -> EntryName { engine.entryName(at: position) }
+    package func name(ofEntryAt position: Int) -> EntryName { engine.kernel.entryName(at: position) }
 
     package func name(of event: FoundEvent) -> EntryName {
         switch event.source {
@@ -135,13 +137,13 @@ package struct LogReader: ~Copyable, EngineView {
         }
     }
 
-    package func byteCount(at position: Int) -> Int { engine.byteCount(at: position) }
+    package func byteCount(at position: Int) -> Int { engine.kernel.byteCount(at: position) }
 
     /// The owner whose request wrote a held entry.
-    package func sender(at position: Int) -> Owner { engine.sender(at: position) }
+    package func sender(at position: Int) -> Owner { engine.kernel.sender(at: position) }
 
     /// The encoded size in bytes of the latest document write. Valid only directly after that write.
-    package var lastPutBytes: Int { engine.scratch.count }
+    package var lastPutBytes: Int { engine.kernel.scratch.count }
 
     // MARK: - Logs
 
@@ -160,7 +162,9 @@ package struct LogReader: ~Copyable, EngineView {
     package func hasRead(_ entry: EntryName) -> Bool { logs.hasRead(entry.log, entry.sequence) }
 
     /// Whether an entry after those of a cursor has left the log in memory.
-    package func hasEvicted(after covered: VersionVector) -> Bool { !engine.cluster.log.gaps(behind: covered).isEmpty }
+    package func hasEvicted(after covered: VersionVector) -> Bool {
+        !engine.kernel.cluster.log.gaps(behind: covered).isEmpty
+    }
 
     /// The last sequence number of a log that this node has applied.
     package func head(of log: ReplicaID) -> UInt64 { logs.head(of: log) }
@@ -183,10 +187,10 @@ package struct LogReader: ~Copyable, EngineView {
     }
 
     /// The logs from which this node has applied at least one entry.
-    package var nonEmptyLogs: [ReplicaID] { engine.nonEmptyLogs }
+    package var nonEmptyLogs: [ReplicaID] { engine.kernel.nonEmptyLogs }
 
     /// Whether a log has ended for good.
-    package func isRetired(_ log: ReplicaID) -> Bool { engine.isRetired(log) }
+    package func isRetired(_ log: ReplicaID) -> Bool { engine.kernel.isRetired(log) }
 
     /// The last entry of each log that has ended and left the memory, with its stamp in milliseconds.
     package var lastOfFreedLogs: [(name: EntryName, stampMs: UInt64)] {
@@ -195,7 +199,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// Whether a log has ended, retention has dropped all its entries, and no queue group may still need one of them.
     package func isFreed(_ log: ReplicaID) -> Bool {
-        logs.isFreed(log) && engine.history.hasHolds && !engine.history.pagedLogs.values.contains { $0.contains(log) }
+        logs.isFreed(log) && engine.retained.hasHolds && !engine.retained.pagedLogs.values.contains { $0.contains(log) }
     }
 
     package var hasFreedLogs: Bool { logs.hasFreedLogs }
@@ -208,29 +212,16 @@ package struct LogReader: ~Copyable, EngineView {
     /// The cursor that resumes after these entries. Pass nil for all entries that this node has applied.
     package func cursor(after entries: VersionVector?) -> String {
         var text: [UInt8] = []
-        if let entries { CompactVector(entries).encode(into: &text) } else { text = engine.readingText() }
+        if let entries {
+            CompactVector(entries).encode(into: &text)
+        } else {
+            text = engine.reading.currentText(&engine.kernel)
+        }
         return String(decoding: text, as: UTF8.self)
     }
 
     /// Decodes a cursor into a version vector, omitting logs that this node does not know.
     package func vector(ofCursor cursor: String) throws(DecodeError) -> VersionVector {
         logs.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
-    }
-}
-
-/// Lookups that run for every event. Through `LogReader.engine`, the compiler would copy the whole `Cluster` for each call.
-extension Engine {
-    @inline(never) fileprivate func stamp(at position: Int) -> HybridTimestamp { cluster.log.stamp(at: position) }
-    @inline(never) fileprivate func isImported(_ position: Int) -> Bool { index.isImported(position) }
-    @inline(never) fileprivate func byteCount(at position: Int) -> Int { Int(cluster.log.record(at: position).length) }
-    @inline(never) fileprivate func sender(at position: Int) -> Owner {
-        let subject = cluster.log.read(position) { bytes in bytes.extracting((try? LogEntry(bytes))?.by ?? 0..<0).array
-        }
-        return Owner(subject: String(decoding: subject, as: UTF8.self), isAuthenticated: true)
-    }
-    @inline(never) fileprivate func isRetired(_ log: ReplicaID) -> Bool { cluster.log.isRetired(log) }
-    @inline(never) fileprivate func nextStored(from position: Int) -> Int { cluster.log.nextStored(from: position) }
-    @inline(never) fileprivate func heldPosition(of log: ReplicaID, _ sequence: UInt64) -> Int? {
-        cluster.log.heldPosition(of: log, sequence)
     }
 }

@@ -17,7 +17,7 @@ package enum PresenceField {
 /// (`Presence`) and `Heartbeats`. Two sides of a partition therefore disagree about who is present, and neither writes its opinion.
 package struct PresenceRecord: Sendable {
     /// How long a registration or a heartbeat keeps an agent present, in milliseconds.
-    package static let heartbeatTimeoutMs: UInt64 = 300_000
+    package static let heartbeatTimeoutMs: UInt64 = Heartbeats.timeoutMs
     package static let offlineStatus = "offline"
 
     /// Whether its status is `offlineStatus`.
@@ -73,25 +73,25 @@ extension AgentDirectory {
     /// The agent's record with its latest heartbeat; nil if it is not registered.
     package func presence(of agent: Name) -> PresenceRecord? {
         let name = DocumentKind.agent.name(agent)
-        guard let created = engine.documents.created(name) else { return nil }
-        engine.meter.charge(steps: 12)
-        func value(_ field: StaticString) -> [UInt8]? { engine.documents.value(of: "\(field)", in: name) }
+        guard let created = engine.kernel.documents.created(name) else { return nil }
+        engine.kernel.meter.charge(steps: 12)
+        func value(_ field: StaticString) -> [UInt8]? { engine.kernel.documents.value(of: "\(field)", in: name) }
         let beating = value(PresenceField.beating)
         let times = [value(PresenceField.registered), value(PresenceField.heartbeat), beating]
         var stored = PresenceRecord()
         stored.isOffline = value(PresenceField.status) == JSONValue.string(PresenceRecord.offlineStatus).encoded()
-        stored.hasPrompt = engine.documents.exists(DocumentKind.prompt.name(agent))
+        stored.hasPrompt = engine.kernel.documents.exists(DocumentKind.prompt.name(agent))
         stored.hasConnected = value(PresenceField.connected) != nil
         stored.aliveMs = times.compactMap { $0.flatMap { $0.span.bytes.jsonNumber } }
-            .reduce(engine.wallMs(of: created), max)
+            .reduce(engine.kernel.wallMs(of: created), max)
         stored.isBeating = beating != nil
-        let heartbeatMs = engine.heartbeats.latest(of: agent, nowMs: engine.nowMs(reaction))
+        let heartbeatMs = engine.heartbeats.latest(of: agent, nowMs: engine.kernel.nowMs(reaction))
         stored.add(heartbeatMs: heartbeatMs, of: engine.heartbeats)
         return stored
     }
 
     private func isPresent(_ agent: Name, _ stored: PresenceRecord, hasGateway: Bool) -> Bool {
         let isAttached = engine.presence.isAttached(agent)
-        return stored.isPresent(nowMs: engine.nowMs(reaction), isAttached: isAttached, hasGateway: hasGateway)
+        return stored.isPresent(nowMs: engine.kernel.nowMs(reaction), isAttached: isAttached, hasGateway: hasGateway)
     }
 }

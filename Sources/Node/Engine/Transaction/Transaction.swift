@@ -29,17 +29,17 @@ package struct Transaction: ~Copyable {
     package var now: Instant { reaction.now }
 
     /// The cluster's wall clock, in milliseconds since the Unix epoch.
-    package var nowMs: UInt64 { engine.nowMs(reaction) }
+    package var nowMs: UInt64 { engine.kernel.nowMs(reaction) }
 
-    package mutating func newID() -> UUID { engine.newID() }
+    package mutating func newID() -> UUID { engine.kernel.newID() }
 
     /// A random generator for the choices of one request.
-    package mutating func newGenerator() -> SeededRandom { SeededRandom(seed: engine.rng.next()) }
+    package mutating func newGenerator() -> SeededRandom { SeededRandom(seed: engine.kernel.rng.next()) }
 
-    package var settings: NodeSettings { _read { yield engine.settings } }
+    package var settings: NodeSettings { _read { yield engine.kernel.settings } }
 
     /// Limits the work of one request and of one event loop iteration.
-    package var meter: Meter { engine.meter }
+    package var meter: Meter { engine.kernel.meter }
 
     package func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
 
@@ -48,14 +48,14 @@ package struct Transaction: ~Copyable {
 
     /// Logs an error that no client receives, and counts it if it is about an unreadable stored value.
     package func report(_ error: NodeError, while activity: @autoclosure () -> String) {
-        if error.code == .unreadableValue { engine.counters.unreadableValues += 1 }
+        engine.kernel.counters.noteIfUnreadable(error)
         reaction.log(.warning, "\(activity()): \(error.message)")
     }
 
     // MARK: - The caller
 
     /// The identity whose grants are checked: the client during a request, and `Caller.nobody` otherwise.
-    package var caller: Caller { engine.currentRequest.caller }
+    package var caller: Caller { engine.kernel.currentRequest.caller }
 
     /// The agent that sends the request. `named` is the agent that the body names in `field`, if any.
     ///
@@ -67,46 +67,48 @@ package struct Transaction: ~Copyable {
         return agent
     }
 
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) -> Bool { engine.may(verb, kind, name.text) }
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) -> Bool {
+        engine.kernel.may(verb, kind, name.text)
+    }
 
     /// Throws 401 or 403 if the caller lacks the grant.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) throws(NodeError) {
-        try engine.check(verb, kind, name.text)
+        try engine.kernel.check(verb, kind, name.text)
     }
 
-    package func check(_ needs: [Need]) throws(NodeError) { try engine.check(needs) }
+    package func check(_ needs: [Need]) throws(NodeError) { try engine.kernel.check(needs) }
 
     /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
     /// `name` is nil if the effect applies to all resources of the kind.
     package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?) throws(NodeError) {
-        try engine.checkIsNotDenied(verb, kind, name?.text)
+        try engine.kernel.checkIsNotDenied(verb, kind, name?.text)
     }
 
     /// Runs work with the rights of another caller, such as the author of a schedule.
     package mutating func acting<Result>(
         as caller: Caller, _ work: (inout Transaction) throws -> Result
     ) throws(NodeError) -> Result {
-        let before = exchange(&engine.currentRequest.caller, with: caller)
-        defer { engine.currentRequest.caller = before }
+        let before = exchange(&engine.kernel.currentRequest.caller, with: caller)
+        defer { engine.kernel.currentRequest.caller = before }
         do { return try work(&self) } catch { throw NodeError(error) }
     }
 
     // MARK: - Documents
 
     /// All documents. A document is a named map of fields, and the last write to a field wins.
-    package var documents: DocumentMap { _read { yield engine.documents } }
+    package var documents: DocumentMap { _read { yield engine.kernel.documents } }
 
     /// Whether a document exists. For a single lookup, this and `value(of:in:_:)` are cheaper than `documents`, which
     /// the compiler copies.
-    package func exists(_ kind: DocumentKind, _ key: Name) -> Bool { engine.exists(kind, key) }
+    package func exists(_ kind: DocumentKind, _ key: Name) -> Bool { engine.kernel.exists(kind, key) }
 
     /// The value of a field; nil if it or its document does not exist.
     package func value(of field: String, in kind: DocumentKind, _ key: Name) -> [UInt8]? {
-        engine.value(of: field, in: kind, key)
+        engine.kernel.value(of: field, in: kind, key)
     }
 
     /// The keys of all documents of a kind. The work is proportional to the number of all documents.
-    package func keys(of kind: DocumentKind) -> [Name] { engine.keys(of: kind) }
+    package func keys(of kind: DocumentKind) -> [Name] { engine.kernel.keys(of: kind) }
 
     /// Writes to a document. All changes get one stamp, which is returned.
     ///
@@ -131,21 +133,21 @@ package struct Transaction: ~Copyable {
     /// Refuses changes that would make a document grow beyond `limit` bytes. `subject` names it in the error message.
     package func checkSize(
         of document: String, after changes: [DocumentMap.Change], atMost limit: Int, _ subject: String
-    ) throws(NodeError) { try engine.checkSize(of: document, after: changes, atMost: limit, subject) }
+    ) throws(NodeError) { try PutLimits.checkSize(of: document, after: changes, atMost: limit, subject, engine.kernel) }
 
     /// The time that the writer's wall clock showed at a stamp, in milliseconds since the Unix epoch.
-    package func wallMs(of stamp: HybridTimestamp) -> UInt64 { engine.wallMs(of: stamp) }
+    package func wallMs(of stamp: HybridTimestamp) -> UInt64 { engine.kernel.wallMs(of: stamp) }
 
     /// Like `wallMs(of:)`, but if that is in the future because the writer's clock was ahead, the time by this node's clock.
     package func pastWallMs(of stamp: HybridTimestamp) -> UInt64 {
-        let (writtenMs, leadMs) = (wallMs(of: stamp), engine.cluster.log.leads.own.leadMs)
+        let (writtenMs, leadMs) = (wallMs(of: stamp), engine.kernel.cluster.log.leads.own.leadMs)
         return writtenMs <= nowMs ? writtenMs : min(writtenMs, stamp.milliseconds - min(stamp.milliseconds, leadMs))
     }
 
     /// Groups writes outside a request, so that every node applies all of them or none.
     package mutating func atomically<Result>(_ work: (inout Transaction) throws -> Result) throws(NodeError) -> Result {
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        engine.kernel.beginRequest()
+        defer { engine.kernel.endRequest(&reaction) }
         do { return try work(&self) } catch { throw NodeError(error) }
     }
 
@@ -155,10 +157,10 @@ package struct Transaction: ~Copyable {
     package mutating func staged<Result>(
         _ work: (inout Transaction) throws -> Result
     ) throws(NodeError) -> (result: Result, stamps: [HybridTimestamp: HybridTimestamp]) {
-        engine.beginDryRun()
-        engine.dryRun?.staged = []
+        engine.kernel.beginDryRun()
+        engine.kernel.dryRun?.staged = []
         do { return (try work(&self), engine.commitTransaction(&reaction)) } catch {
-            engine.endDryRun()
+            engine.kernel.endDryRun()
             throw NodeError(error)
         }
     }
@@ -210,7 +212,7 @@ package struct Transaction: ~Copyable {
     }
 
     /// Makes the core rerun the requests that wait for this key. Document changes and new events do so automatically.
-    package func wake(_ key: WaitKey) { engine.notifications.wakeups.append(key) }
+    package func wake(_ key: WaitKey) { engine.kernel.notifications.wakeups.append(key) }
 
     // MARK: - Views
 
@@ -276,7 +278,7 @@ extension EngineView where Self: ~Copyable {
     }
 
     /// Use this instead of `engine.cluster.log`, whose accessor copies the whole cluster if it is reached by a pointer.
-    @inline(__always) var logs: ReplicatedLog { engine.cluster.replication.log }
+    @inline(__always) var logs: ReplicatedLog { engine.kernel.cluster.replication.log }
 }
 
 /// A handler on the hot path. It sends its own response and has no access to a service's state.
@@ -290,8 +292,8 @@ extension Engine {
         _ handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ services: ServiceDirectory, followed: EventKinds, _ reaction: inout Reaction
     ) throws(NodeError) {
-        notifications.followed = followed
-        defer { notifications.followed = .all }
+        kernel.notifications.followed = followed
+        defer { kernel.notifications.followed = .all }
         try withUnsafeMutablePointer(to: &self) { (engine) throws(NodeError) in
             try withUnsafeMutablePointer(to: &reaction) { (reaction) throws(NodeError) in
                 // Unlike `withTransaction`, this builds the call in place, which spares a copy.

@@ -15,7 +15,7 @@ extension Dispatcher {
     ) throws(NodeError) {
         // Check the memory limit for documents before forwarding. Some requests are exempt from it, and only the node
         // that received the request knows which.
-        if !coordinator.freesMemory { try engine.checkCapacity() }
+        if !coordinator.freesMemory { try engine.quotas.checkCapacity(engine.learning, engine.kernel) }
         let attachment = coordinator.attachment?.encoded() ?? []
         guard attachment.count <= ForwardFrame.maximumBodyBytes else {
             throw NodeError(
@@ -27,12 +27,12 @@ extension Dispatcher {
             throw .poolIsFull("too many requests are waiting for their coordinators", refusal)
         }
         counters.forwards += 1
-        let number = forwarded.newNumber(random: engine.rng.next())
+        let number = forwarded.newNumber(random: engine.kernel.rng.next())
         forwarded[number] = ForwardedRequests.Entry(
             job: job, body: body.array, attachment: attachment, coordinator: coordinator,
-            read: coordinator.after ?? engine.cluster.log.vector,
-            deadline: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs),
-            answer: decided.map { ($0, engine.lastOwnEntry) }, nextAttempt: reaction.now, inputBytes: inputBytes)
+            read: coordinator.after ?? engine.kernel.cluster.log.vector,
+            deadline: reaction.now.advanced(milliseconds: engine.kernel.settings.ackTimeoutMs),
+            answer: decided.map { ($0, engine.kernel.lastOwnEntry) }, nextAttempt: reaction.now, inputBytes: inputBytes)
         if decided == nil { attempt(number, &engine, &reaction) } else { decidedAt = reaction.now }
     }
 
@@ -41,7 +41,7 @@ extension Dispatcher {
         guard var entry = forwarded[number] else { return }
         entry.noteAttempt(at: reaction.now)
         defer { forwarded[number] = entry }
-        guard entry.coordinator.node == engine.replica else {
+        guard entry.coordinator.node == engine.kernel.replica else {
             if entry.unanswered > 0, let until = entry.awaitedUntil, reaction.now < until { return }
             let (key, parameters) =
                 switch entry.job.source {
@@ -49,17 +49,17 @@ extension Dispatcher {
                 case .command(let command): (command.key, RequestParameters())
                 }
             let request = ForwardFrame.Forwarded(
-                key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
+                key: key, parameters: parameters, caller: engine.kernel.currentRequest.caller, body: entry.body,
                 attachment: entry.attachment, read: entry.read)
             if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) {
                 entry.unanswered += 1
-                entry.awaitedUntil = reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs / 5)
+                entry.awaitedUntil = reaction.now.advanced(milliseconds: engine.kernel.settings.ackTimeoutMs / 5)
             }
             return
         }
-        guard engine.allows(.coordinate), !entry.coordinator.awaitsLease(&engine, &reaction) else { return }
+        guard engine.kernel.allows(.coordinate), !entry.coordinator.awaitsLease(&engine, &reaction) else { return }
         guard let decision = decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction) else { return }
-        entry.answer = (decision, engine.lastOwnEntry)
+        entry.answer = (decision, engine.kernel.lastOwnEntry)
         decidedAt = reaction.now
     }
 
@@ -68,19 +68,19 @@ extension Dispatcher {
     private func decide(
         _ job: Job, _ body: [UInt8], as coordinator: Coordinator, _ engine: inout Engine, _ reaction: inout Reaction
     ) -> Decision? {
-        let before = engine.lastOwnEntry
+        let before = engine.kernel.lastOwnEntry
         do throws(NodeError) {
-            try engine.checkWritable()
+            try engine.kernel.checkWritable()
             // Background work confirms a strict decision.
-            if coordinator.isStrict, !engine.allows(.decide) {
+            if coordinator.isStrict, !engine.kernel.allows(.decide) {
                 throw .unavailable(
-                    "\(coordinator.subject) is strict, and its coordinator \(engine.settings.name.shown) is in safe "
+                    "\(coordinator.subject) is strict, and its coordinator \(engine.kernel.settings.name.shown) is in safe "
                         + "mode; restart a node without --safe-mode")
             }
             return try Decision(invoke(job, body.span.bytes, &engine, &reaction))
         } catch {
-            if error == .blobIsSlow, engine.lastOwnEntry == before { return nil }
-            engine.noteIfUnreadable(error)
+            if error == .blobIsSlow, engine.kernel.lastOwnEntry == before { return nil }
+            engine.kernel.counters.noteIfUnreadable(error)
             return Decision(error, job.dialect)
         }
     }
@@ -97,21 +97,21 @@ extension Dispatcher {
                     if found?.node != entry.coordinator.node, entry.unanswered > 0 {
                         // The previous coordinator may have decided. Its successor would run the request again, and
                         // refuse a conditional write that has in fact succeeded.
-                        guard !engine.isResponsive(entry.coordinator.node) else {
+                        guard !engine.kernel.isResponsive(entry.coordinator.node) else {
                             dispatcher.forwarded[number]?.noteAttempt(at: reaction.now)
                             return nil
                         }
                         guard entry.coordinator.failsOver else {
                             throw NodeError(
                                 .outcomeUnknown,
-                                "\(engine.shownName(entry.coordinator.node)) is no longer the coordinator of "
+                                "\(engine.kernel.shownName(entry.coordinator.node)) is no longer the coordinator of "
                                     + "\(entry.coordinator.subject), but may have applied the request; retry with the "
                                     + "same id")
                         }
                         dispatcher.forwarded[number]?.unanswered = 0
                     }
                     dispatcher.forwarded[number]?.coordinator =
-                        found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
+                        found ?? Coordinator(engine.kernel.replica, of: entry.coordinator.subject)
                 } catch {
                     guard error != .blobIsSlow else {
                         dispatcher.forwarded[number]?.noteAttempt(at: reaction.now)
@@ -125,11 +125,11 @@ extension Dispatcher {
             }
         }
         for number in forwarded.answered.sorted() { conclude(number, &engine, &reaction) }
-        let timeoutMs = engine.settings.ackTimeoutMs
+        let timeoutMs = engine.kernel.settings.ackTimeoutMs
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
-            if entry.coordinator.fallsBack, entry.answer == nil, engine.allows(.coordinate) {
+            if entry.coordinator.fallsBack, entry.answer == nil, engine.kernel.allows(.coordinate) {
                 resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) in
                     let decision = dispatcher.decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction)
                     guard let decision, decision.head.status < 300 else { return nil }
@@ -152,7 +152,7 @@ extension Dispatcher {
     /// first passed to the route's `confirm`.
     private mutating func conclude(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
-        let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
+        let hasRead = head.map { engine.kernel.cluster.log.hasRead($0.log, $0.sequence) } ?? true
         guard decision.isProposal else {
             // Wait until this node has applied the coordinator's writes, but at the deadline respond anyway, because
             // the decision is final. The response's `Hypha-Clock` covers those writes, so the client can still wait for
@@ -198,7 +198,7 @@ extension Dispatcher {
     mutating func withdraw(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let node = forwarded[number]?.coordinator.node else { return }
         forwarded[number] = nil
-        if node != engine.replica { send(.withdrawal(number), to: node, &engine, &reaction) }
+        if node != engine.kernel.replica { send(.withdrawal(number), to: node, &engine, &reaction) }
     }
 
     private mutating func giveUp(
@@ -209,7 +209,7 @@ extension Dispatcher {
         withdraw(number, &engine, &reaction)
         let error = NodeError(
             entry.coordinator.guarantee == nil ? .outcomeUnknown : .unavailable,
-            message(engine.shownName(entry.coordinator.node), entry.coordinator.subject))
+            message(engine.kernel.shownName(entry.coordinator.node), entry.coordinator.subject))
         finish(entry.job, Decision(error, entry.job.dialect), head: nil, &engine, &reaction)
     }
 
@@ -231,14 +231,14 @@ extension Dispatcher {
     private func send(
         _ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction
     ) -> Bool {
-        engine.send(.forward, to: peer, &reaction) { frame.encode(into: &$0) }
+        engine.kernel.send(.forward, to: peer, &reaction) { frame.encode(into: &$0) }
     }
 
     mutating func receive(_ bytes: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {
         let frame: ForwardFrame?
         do throws(DecodeError) { frame = try ForwardFrame(bytes.span.bytes) } catch {
             counters.badFrames += 1
-            return engine.closeLink(to: peer, "malformed forwarding frame (\(error))", &reaction)
+            return engine.kernel.closeLink(to: peer, "malformed forwarding frame (\(error))", &reaction)
         }
         switch frame {
         case .request(let number, let request):
@@ -251,7 +251,9 @@ extension Dispatcher {
                 send(.withdrawal(number), to: peer, &engine, &reaction)
             }
         case .withdrawal(let number):
-            if decisions.removeProposal(for: number, of: peer) { engine.note(.withdrawn(by: peer, number: number)) }
+            if decisions.removeProposal(for: number, of: peer) {
+                engine.kernel.note(.withdrawn(by: peer, number: number))
+            }
         // The request is sent again after a pause, to whichever node is its coordinator then.
         case .notNow(let number):
             guard let entry = forwarded[number], entry.coordinator.node == peer, entry.unanswered > 0 else { break }
@@ -271,7 +273,7 @@ extension Dispatcher {
             return .decision(number, decision, head: head)
         }
         var decision: Decision?
-        if engine.allows(.coordinate), engine.cluster.log.hasRead(request.read) {
+        if engine.kernel.allows(.coordinate), engine.kernel.cluster.log.hasRead(request.read) {
             engine.work(for: request.caller, &reaction) { engine, reaction in
                 decision = decide(request, for: .peer(peer, number: number), &engine, &reaction)
             }
@@ -281,7 +283,9 @@ extension Dispatcher {
             return .notNow(number)
         }
         counters.decided += 1
-        let (head, until) = (engine.lastOwnEntry, reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs * 2))
+        let (head, until) = (
+            engine.kernel.lastOwnEntry, reaction.now.advanced(milliseconds: engine.kernel.settings.ackTimeoutMs * 2)
+        )
         decisions.add(decision, head: head, for: number, of: peer, now: reaction.now, until: until)
         return .decision(number, decision, head: head)
     }
@@ -298,14 +302,14 @@ extension Dispatcher {
         let body = request.body
         guard let source else {
             let message =
-                "the coordinator \(engine.settings.name.shown) runs Hypha \(engine.settings.release), which does "
+                "the coordinator \(engine.kernel.settings.name.shown) runs Hypha \(engine.kernel.settings.release), which does "
                 + "not have this request; upgrade that node"
             return Decision(NodeError.unavailable(message), .standard)
         }
         do throws(NodeError) {
             let job = try Job(source, call, body: body.span.bytes)
-            try engine.check(job.needs)
-            guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.replica,
+            try engine.kernel.check(job.needs)
+            guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.kernel.replica,
                 !coordinator.awaitsLease(&engine, &reaction)
             else { return nil }
             return decide(job, body, as: coordinator, &engine, &reaction)
@@ -317,6 +321,6 @@ extension Dispatcher {
 
 extension Coordinator {
     fileprivate func awaitsLease(_ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
-        needsLease && engine.awaitsLease(for: document, &reaction)
+        needsLease && engine.lease.isAwaited(for: document, &engine.peerWaits, &engine.kernel, &reaction)
     }
 }

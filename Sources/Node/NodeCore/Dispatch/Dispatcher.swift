@@ -64,7 +64,7 @@ struct Dispatcher: Sendable {
         throws(NodeError)
     {
         var job = job
-        job.owner = engine.currentRequest.caller.owner
+        job.owner = engine.kernel.currentRequest.caller.owner
         guard let outcome = try run(&job, body, &engine, &reaction),
             var decision = try settle(outcome, job, body, &engine, &reaction)
         else { return }
@@ -77,15 +77,15 @@ struct Dispatcher: Sendable {
     private mutating func run(
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
-        let before = engine.lastOwnEntry
+        let before = engine.kernel.lastOwnEntry
         do throws(NodeError) { return try runOrForward(&job, body, &engine, &reaction) } catch {
-            if error == .blobIsSlow, let digest = engine.awaitedBlob, engine.lastOwnEntry == before {
+            if error == .blobIsSlow, let digest = engine.blobs.awaited, engine.kernel.lastOwnEntry == before {
                 return .awaiting(digest, now: reaction.now)
             }
-            guard error.code == .notFound, engine.mode == .stale else { throw error }
+            guard error.code == .notFound, engine.kernel.mode == .stale else { throw error }
             let isWrite = job.traits.needsWritable || job.invocation.isCoordinated
-            guard isWrite, !job.hasWritten, engine.lastOwnEntry == before else { throw error }
-            let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.settings.ackTimeoutMs
+            guard isWrite, !job.hasWritten, engine.kernel.lastOwnEntry == before else { throw error }
+            let hasTime = reaction.now.milliseconds(since: job.call.startedAt) < engine.kernel.settings.ackTimeoutMs
             guard hasTime, job.call.client != .none, parked.pool.refusal(of: job, bytes: body.byteCount) == nil else {
                 throw .catchingUp
             }
@@ -97,7 +97,7 @@ struct Dispatcher: Sendable {
     private mutating func runOrForward(
         _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Outcome? {
-        if job.traits.needsWritable { try engine.checkWritable() }
+        if job.traits.needsWritable { try engine.kernel.checkWritable() }
         job.call.canWait = job.hasWaited || parked.pool.refusal(of: job) == nil
         job.call.canBuildInSlices = job.call.client != .none && parked.hasRoomForSlicedPage
         var coordinator: Coordinator?
@@ -106,18 +106,19 @@ struct Dispatcher: Sendable {
             job.call.attachment = coordinator?.attachment
         }
         if let coordinator {
-            try engine.checkWritable()
+            try engine.kernel.checkWritable()
             // Run the handler at once only if this node is the coordinator, is up to date, and needs no majority.
             // Otherwise put the request into the forwarding queue, where it waits until the coordinator, even if that
             // is this node, is ready.
-            guard coordinator.node == engine.replica, engine.allows(.coordinate), !coordinator.needsLease else {
+            guard coordinator.node == engine.kernel.replica, engine.kernel.allows(.coordinate), !coordinator.needsLease
+            else {
                 try forward(job, body, to: coordinator, &engine, &reaction)
                 return nil
             }
         }
-        let before = engine.lastOwnEntry
+        let before = engine.kernel.lastOwnEntry
         let outcome = try invoke(job, body, &engine, &reaction)
-        if engine.lastOwnEntry != before { job.hasWritten = true }
+        if engine.kernel.lastOwnEntry != before { job.hasWritten = true }
         guard let coordinator, case .proposed = outcome else { return outcome }
         try forward(job, body, to: coordinator, decided: Decision(outcome), &engine, &reaction)
         return nil
@@ -135,8 +136,8 @@ struct Dispatcher: Sendable {
                 try job.invocation.run(body, &tx)
             }
         } catch {
-            if engine.takeArchiveWait() { return .awaitingArchive }
-            if job.traits.frees { engine.noteRefusal(error, ofResult: body) }
+            if engine.history.takeWait() { return .awaitingArchive }
+            if job.traits.frees { engine.blobs.noteRefusal(error, ofResult: body, engine.kernel) }
             throw error
         }
     }
@@ -197,22 +198,22 @@ struct Dispatcher: Sendable {
         _ job: Job, head: EntryName? = nil, _ engine: inout Engine, _ reaction: inout Reaction,
         _ step: (inout Dispatcher, inout Engine, inout Reaction) throws(NodeError) -> Decision?
     ) {
-        let before = engine.lastOwnEntry
+        let before = engine.kernel.lastOwnEntry
         var result: Decision?
-        engine.work(for: engine.caller(of: job.call.client), &reaction) { engine, reaction in
+        engine.work(for: engine.responses.caller(of: job.call.client, engine.sessions), &reaction) { engine, reaction in
             do throws(NodeError) { result = try step(&self, &engine, &reaction) } catch {
-                engine.noteIfUnreadable(error)
+                engine.kernel.counters.noteIfUnreadable(error)
                 result = Decision(error, job.dialect)
             }
         }
-        if let id = job.call.request { engine.noteBlobs(of: id) }
+        if let id = job.call.request { engine.responses.noteBlobs(of: id, engine.kernel) }
         guard let decision = result.take() else { return }
         // Counting the values of a longer body would itself take milliseconds.
         let counted = min(decision.body.count, 1 << 20)
-        engine.meter.charge(
+        engine.kernel.meter.charge(
             steps: Meter.steps(toParse: decision.body.span.bytes.extracting(first: counted)),
             bytes: decision.body.count - counted)
-        let entry = engine.lastOwnEntry == before ? head : engine.lastOwnEntry
+        let entry = engine.kernel.lastOwnEntry == before ? head : engine.kernel.lastOwnEntry
         finish(job, consume decision, head: entry, &engine, &reaction)
     }
 
@@ -224,29 +225,32 @@ struct Dispatcher: Sendable {
     ) {
         send(&decision, for: job, &engine, &reaction)
         guard let id = job.call.request else { return }
-        guard decision.head.status < 300 else { return engine.completeRefusal(id, &reaction) }
-        engine.complete(id, at: head.map { ($0.log, $0.sequence) }, &reaction)
+        guard decision.head.status < 300 else { return engine.responses.completeRefusal(id, &reaction) }
+        engine.responses.complete(
+            id, at: head.map { ($0.log, $0.sequence) }, &engine.acks, &engine.reading, &engine.blobs, &engine.kernel,
+            &reaction)
     }
 
     /// May take the decision's body.
     private func send(_ decision: inout Decision, for job: Job, _ engine: inout Engine, _ reaction: inout Reaction) {
         let isError = decision.head.status >= 400
-        if isError { engine.counters.refused += 1 }
+        if isError { engine.kernel.counters.refused += 1 }
         guard case .command(let session, let ref) = job.call.client, case .command(let command) = job.source else {
             var head = decision.head
             if case .route(let endpoint, let parameters) = job.source { endpoint.linkNextPage(&head, of: parameters) }
             return reaction.reply(job.call.request ?? RequestID(.max), head, taking: &decision.body)
         }
         guard engine.sessions[session] != nil else { return }
-        guard !isError else { return engine.send(error: decision.body, to: session, ref: ref, &reaction) }
+        guard !isError else { return engine.sessions.send(error: decision.body, to: session, ref: ref, &reaction) }
         switch command.signature.reply {
         case .acknowledgement(let type):
             guard ref != nil else { return }
-            engine.send(type, to: session, ref: ref, &reaction)
+            engine.sessions.send(type, to: session, ref: ref, &reaction)
             guard command.signature.traits.needsWritable else { return }
-            engine.holdConfirmation(to: session, of: nil, else: .error(ref: ref), &reaction)
+            engine.acks.holdConfirmation(
+                to: session, of: nil, else: .error(ref: ref), &engine.blobs, &engine.kernel, &reaction)
         case .data(let type):
-            engine.send(type, to: session, ref: ref, &reaction) { out in
+            engine.sessions.send(type, to: session, ref: ref, &reaction) { out in
                 out.append(key: "data")
                 out += decision.body
             }
@@ -299,43 +303,45 @@ struct Dispatcher: Sendable {
 
     /// Wakes the waiting requests whose keys (`WaitKey`) services have reported as changed.
     mutating func takeWakeups(_ engine: inout Engine) {
-        guard !engine.notifications.wakeups.isEmpty else { return }
-        for key in engine.notifications.wakeups where !parked.isEmpty { parked.wake(key) }
-        engine.notifications.wakeups.removeAll(keepingCapacity: true)
+        guard !engine.kernel.notifications.wakeups.isEmpty else { return }
+        for key in engine.kernel.notifications.wakeups where !parked.isEmpty { parked.wake(key) }
+        engine.kernel.notifications.wakeups.removeAll(keepingCapacity: true)
     }
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         // Resume no request during a snapshot merge, because the state is inconsistent until it ends. Check again in 1
         // ms.
-        guard !isPaused, !engine.postponesClients else { return resumeAt = reaction.now.advanced(milliseconds: 1) }
+        guard !isPaused, !engine.transfers.postponesClients(engine.kernel) else {
+            return resumeAt = reaction.now.advanced(milliseconds: 1)
+        }
         resumeAt = nil
         advanceForwarded(&engine, &reaction)
         takeWakeups(&engine)
         while parked.wake.map({ $0 <= reaction.now }) == true {
-            guard lastTurn != reaction.now || !engine.meter.isExhausted else {
+            guard lastTurn != reaction.now || !engine.kernel.meter.isExhausted else {
                 return resumeAt = reaction.now.advanced(milliseconds: 1)
             }
             guard var entry = parked.popDue(reaction.now) else { return }
             lastTurn = reaction.now
-            engine.meter.charge(steps: Self.stepsPerRun)
+            engine.kernel.meter.charge(steps: Self.stepsPerRun)
             resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
                 let body = entry.body
                 do throws(NodeError) {
-                    try engine.check(entry.job.needs)
+                    try engine.kernel.check(entry.job.needs)
                     guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else {
                         return nil
                     }
                     return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
                 } catch {
                     // A full disk, for example, stops the handler from running. Its service must still end the wait.
-                    if let id = entry.job.call.request { engine.note(.abandoned(id)) }
+                    if let id = entry.job.call.request { engine.kernel.note(.abandoned(id)) }
                     throw error
                 }
             }
             // If the handler wrote something, stop here. Services must update their indexes before the next handler
             // reads them.
-            if !engine.notifications.isEmpty { return }
+            if !engine.kernel.notifications.isEmpty { return }
         }
     }
 

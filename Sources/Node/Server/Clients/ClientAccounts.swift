@@ -72,19 +72,22 @@ final class ClientAccounts {
     func checkSpace(for size: Int, of account: ClientAccount, besides uploads: [Upload]) throws(NodeError) {
         var pending = PendingBlobs()
         for other in shell.instances where other.realm != account.tenant {
-            pending.neighbourBytes += other.core.engine.blobBytes
-            pending.neighbourGarbageBytes += other.core.engine.blobGarbageBytes
+            pending.neighbourBytes += other.core.engine.blobs.liveBytes
+            pending.neighbourGarbageBytes += other.core.engine.blobs.garbageBytes
         }
         for upload in uploads {
             guard let bytes = upload.reservedBytes, let instance = instance(of: upload.account) else { continue }
-            if let digest = upload.digest, instance.core.engine.isCharged(digest) { continue }
+            if let digest = upload.digest, instance.core.engine.blobs.isCharged(digest) { continue }
             if instance.realm == account.tenant {
                 pending.add(bytes: bytes, for: upload.account.owner)
             } else {
                 pending.neighbourBytes += bytes
             }
         }
-        try instance(of: account)?.core.engine.checkCapacity(forBlobOf: size, account.owner, pending)
+        func check(_ engine: inout Engine) throws(NodeError) {
+            try engine.quotas.checkCapacity(forBlobOf: size, account.owner, pending, engine.blobs, engine.kernel)
+        }
+        if let instance = instance(of: account) { try check(&instance.core.engine) }
     }
 
     func instance(of account: ClientAccount) -> Instance? {

@@ -19,7 +19,9 @@ enum PeerPreference {
 
     /// Throws if the node reaches none of the other members. A cluster of one can never have a second copy.
     static func check(_ engine: borrowing Engine) throws(Refusal) {
-        guard engine.cluster.membership.aliveCount < 2, engine.cluster.roster.members.count > 1 else { return }
+        guard engine.kernel.cluster.membership.aliveCount < 2, engine.kernel.cluster.roster.members.count > 1 else {
+            return
+        }
         throw Refusal(
             .unavailable, "this node has no peer, and has done nothing; use another node, or leave out `Prefer: peer`",
             field: "Prefer")

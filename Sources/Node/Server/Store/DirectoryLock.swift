@@ -16,7 +16,7 @@ final class DirectoryLock {
     /// The problems that were repaired, in one sentence each.
     let warnings: [String]
 
-    var source: Engine.Opening.Source {
+    var source: DataOpening.Source {
         switch mark.state {
         case .found, .foundPaused: .newCluster
         case .renew: .restored

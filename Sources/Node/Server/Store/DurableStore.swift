@@ -42,7 +42,7 @@ final class DurableStore {
         var settings = settings
         settings.restoredWork = lock.restoredWork
         if let newest = reader.newestSegment { try writer.resync(newest) }
-        var opening = Engine.Opening(freshReplica: settings.replica)
+        var opening = DataOpening(freshReplica: settings.replica)
         opening.source = lock.source
         opening.requiredVersion = lock.requiredVersion
         opening.acceptsLoss = acceptsLoss
@@ -61,8 +61,9 @@ final class DurableStore {
         }
         log(
             .info,
-            "read \(lock.path): \(core.engine.entryCount) entries in \((MonotonicClock.now() - begin) / 1_000) ms")
-        require(core.engine.cluster.version.required)
+            "read \(lock.path): \(core.engine.kernel.entryCount) entries in \((MonotonicClock.now() - begin) / 1_000) ms"
+        )
+        require(core.engine.kernel.cluster.version.required)
         reader.freeReservedSpace()
         reserve?.reclaim()
         // Gives the memory that reading needed back to the system.

@@ -59,7 +59,7 @@ def missing(fixture: Fixture) -> list[str]:
     present = {f"document {kind}": kind in documents for kind in re.findall(r'(?<!ReconcileQueue\()DocumentKind\(rawValue: "(.+?)"', swift)}
     declared = {
         "record": cases(source("Record.swift")),
-        "part": cases(source("Engine+Snapshots.swift")),
+        "part": cases(source("Snapshot.swift")),
         "entry": {name: int(number) for name, number in re.findall(r"let (\w+) = EntryKind\(rawValue: (\d+)", swift)},
     }
     for family, numbers in stored_numbers(fixture.folder).items():

@@ -192,7 +192,7 @@ struct CursorTests {
         world.run(milliseconds: 3_000)
         world.cutOff = [1]
         world.run(milliseconds: 10_000)
-        #expect(world.nodes[1].engine.cluster.membership.aliveCount == 1)
+        #expect(world.nodes[1].engine.kernel.cluster.membership.aliveCount == 1)
         world.subscribe(1, at: 0, "{}", cursor: "earliest")
         for n in 1...3 { _ = world.post(0, id: id(n), "test", "{}") }
         let cursor = world.cursor(1, at: 0)
@@ -229,7 +229,7 @@ struct CursorTests {
         world.run(milliseconds: 40_000)
         try #require(world.responses(0).last?.status == 204)
         // The replay's timeout is over at once, and a report of node 1 could be on its way.
-        world.tamper(0) { $0.engine.settings.limits.forgetVolatileAfterMs = 0 }
+        world.tamper(0) { $0.engine.kernel.settings.limits.forgetVolatileAfterMs = 0 }
         world.silent = [1]
         world.subscribe(2, at: 0, "{}", cursor: world.cursor(1, at: 2))
         world.run(milliseconds: 500)

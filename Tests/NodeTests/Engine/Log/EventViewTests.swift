@@ -213,10 +213,10 @@ struct PeerEntryTests {
             world.feed(.linkFrame(link), Self.frame(kind, sequence: UInt64(i + 1), body: Array(body.utf8)), to: 0)
         }
         #expect(
-            world.nodes[0].engine.cluster.log.head(of: ReplicaID(0xbb)) == UInt64(bodies.count),
+            world.nodes[0].engine.kernel.cluster.log.head(of: ReplicaID(0xbb)) == UInt64(bodies.count),
             "each is kept and handed on")
-        #expect(world.nodes[0].engine.counters.malformedEvents == 4)
-        #expect(world.nodes[0].engine.counters.malformedPuts == 3)
+        #expect(world.nodes[0].engine.kernel.counters.malformedEvents == 4)
+        #expect(world.nodes[0].engine.kernel.counters.malformedPuts == 3)
         #expect(world.send(0, .get("/api/events?limit=9")).list.count == 1)
         #expect(world.delivered(1, at: 0) == [id(2)])
         #expect(world.strengths(0) == ["s/p": 0.3])
@@ -253,8 +253,8 @@ struct PeerEntryTests {
             }
             world.feed(.linkFrame(link), Self.frame(kind, sequence: sequence, body: body), to: 0)
         }
-        #expect(world.nodes[0].engine.cluster.log.head(of: ReplicaID(0xbb)) == 5_000)
-        #expect(world.nodes[0].engine.counters.malformedEvents > 100)
+        #expect(world.nodes[0].engine.kernel.cluster.log.head(of: ReplicaID(0xbb)) == 5_000)
+        #expect(world.nodes[0].engine.kernel.counters.malformedEvents > 100)
         #expect(world.send(0, .get("/api/events?limit=10000")).status == 200)
         #expect(world.send(0, .get("/api/graph/nodes?limit=10000")).status == 200)
     }

@@ -265,12 +265,12 @@ struct BoundTests {
             ] {
                 #expect(world.send(0, request).list.count == kept.count)
             }
-            #expect(world.nodes[0].engine.index.eventCount == kept.count)
+            #expect(world.nodes[0].engine.kernel.index.eventCount == kept.count)
             #expect(kept.count <= 13)
             #expect(world.send(0, .get("/api/events/\(id(1))")).status == (kept.contains(id(1)) ? 200 : 404))
         }
-        #expect(world.nodes[0].engine.cluster.log.dropped > 10)
-        #expect(world.nodes[0].engine.signals.map.count == 30, "signals outlive the events that made them")
+        #expect(world.nodes[0].engine.kernel.cluster.log.dropped > 10)
+        #expect(world.nodes[0].engine.learning.signals.map.count == 30, "signals outlive the events that made them")
         #expect(world.delivered(1, at: 0) == (1...30).map(id))
     }
 
@@ -290,7 +290,7 @@ struct BoundTests {
         }
         // Each event affected the signals once, through its copy with the lower stamp.
         #expect(world.strengths(0) == world.strengths(1))
-        #expect(world.nodes.map { $0.engine.signals.map.operationCount } == [20, 20])
-        #expect(world.nodes[0].engine.cluster.log.digest == world.nodes[1].engine.cluster.log.digest)
+        #expect(world.nodes.map { $0.engine.learning.signals.map.operationCount } == [20, 20])
+        #expect(world.nodes[0].engine.kernel.cluster.log.digest == world.nodes[1].engine.kernel.cluster.log.digest)
     }
 }

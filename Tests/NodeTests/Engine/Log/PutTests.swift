@@ -15,7 +15,7 @@ struct PutTests {
             .unset(field: "c"), .set(field: "b", value: [2]), .set(field: "c", value: [3]),
         ]
         world.put("node/x", changes, at: 0)
-        let values = ["a", "b", "c"].map { world.nodes[0].engine.documents.value(of: $0, in: "node/x") }
+        let values = ["a", "b", "c"].map { world.nodes[0].engine.kernel.documents.value(of: $0, in: "node/x") }
         #expect(values == [nil, [2], [3]])
     }
 }

@@ -85,8 +85,8 @@ struct SameIDTests {
             #expect(world.send(i, .get("/api/events/scope/ui?limit=9")).text.contains(event.text))
             #expect(world.strengths(i, at: NodeWorld.startMs + 500) == ["ui/known here": expected])
             #expect(world.delivered(7, at: i).filter { $0 == id(5) }.count == 1, "one delivery per session")
-            #expect(world.nodes[i].engine.counters.conflicts == 0)
-            #expect(world.nodes[i].engine.index.eventCount == 2)
+            #expect(world.nodes[i].engine.kernel.counters.conflicts == 0)
+            #expect(world.nodes[i].engine.kernel.index.eventCount == 2)
             #expect(world.post(i, id: id(5), "reward", #"{"value":0.25}"#).text == event.text)
         }
     }
@@ -102,7 +102,7 @@ struct SameIDTests {
         for i in 0...1 {
             #expect(world.send(i, .get("/api/events?limit=9")).list.count == events)
             #expect(world.send(i, .get("/api/events/\(id(5))")).text == (events == 2 ? second : first).text)
-            #expect(world.nodes[i].engine.index.eventCount == events)
+            #expect(world.nodes[i].engine.kernel.index.eventCount == events)
             #expect(world.delivered(7, at: i).count == events)
             let decayed = (0..<10).reduce(0.25 * 1.2) { strength, _ in strength * 0.95 }
             let strength = world.strengths(i, at: NodeWorld.startMs + apartMs)["ui/p"]
@@ -119,7 +119,7 @@ struct SameIDTests {
         for i in 0...1 {
             #expect(world.send(i, .get("/api/events/\(id(5))")).text == first.text)
             #expect(world.strengths(i, at: NodeWorld.startMs + 900) == ["ui/one": 0.3])
-            #expect(world.nodes[i].engine.counters.conflicts == 1)
+            #expect(world.nodes[i].engine.kernel.counters.conflicts == 1)
             #expect(world.lines[i].contains { $0.contains("accepted twice with different contents") })
         }
     }

@@ -31,7 +31,7 @@ struct AckTests {
         // The peer confirms immediately, without waiting for the next probe interval.
         let response = try #require(world.responses(0).first)
         #expect(response.status == 201 && response.id == id(2) && response.ack == "mem:2")
-        #expect(response.clock == CompactVector(world.nodes[0].engine.replica, sequence: 2).text)
+        #expect(response.clock == CompactVector(world.nodes[0].engine.kernel.replica, sequence: 2).text)
         #expect(world.responses(0, to: 8).isEmpty)
         world.silent = []
         world.deliver()
@@ -72,14 +72,14 @@ struct AckTests {
         world.link(0, 1)
         world.silent = [1]
         #expect(world.write(0, as: 8, "mem:2") == nil)
-        let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
+        let (log, sequence) = (world.nodes[0].engine.kernel.cluster.log.me, world.written(0))
         for _ in 0..<400 { _ = world.send(0, .post("/api/events"), anyEvent) }
         world.tick(0, afterMs: 100)
-        let whileWaiting = world.nodes[0].engine.cluster.log.heldPosition(of: log, sequence)
+        let whileWaiting = world.nodes[0].engine.kernel.cluster.log.heldPosition(of: log, sequence)
         #expect(whileWaiting != nil)
         world.tick(0, afterMs: 5_000)
         world.tick(0, afterMs: 100)
-        let afterTimeout = world.nodes[0].engine.cluster.log.heldPosition(of: log, sequence)
+        let afterTimeout = world.nodes[0].engine.kernel.cluster.log.heldPosition(of: log, sequence)
         #expect(afterTimeout == nil)
     }
 
@@ -92,14 +92,14 @@ struct AckTests {
         world.unlink(0, 2)
         world.unlink(1, 2)
         #expect(world.write(0, as: 8, "mem:3", event(1)) == nil)
-        let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
+        let (log, sequence) = (world.nodes[0].engine.kernel.cluster.log.me, world.written(0))
         for _ in 0..<400 { _ = world.send(0, .post("/api/events"), anyEvent) }
         world.run(milliseconds: 1_100)
         world.link(1, 2)
         world.run(milliseconds: 500)
         world.link(0, 2)
-        let isCovered = world.nodes[2].engine.cluster.log.hasRead(log, sequence)
-        let position = world.nodes[2].engine.cluster.log.heldPosition(of: log, sequence)
+        let isCovered = world.nodes[2].engine.kernel.cluster.log.hasRead(log, sequence)
+        let position = world.nodes[2].engine.kernel.cluster.log.heldPosition(of: log, sequence)
         #expect(isCovered && position == nil)
         #expect(world.responses(0, to: 8).isEmpty)
         // A later write does not wait behind it.
@@ -123,11 +123,11 @@ struct AckTests {
         world.run(milliseconds: 1_500)
         #expect(world.write(0, as: 8, "mem:2", event(1))?.ack == "mem:2", "neither node would still have it")
         // Node 1 now reports as if it had an archive that lacks the event, and then as if it lacked only later ones.
-        let log = world.nodes[0].engine.cluster.log.me
-        world.tamper(1) { $0.engine.cluster.noteMissingHistory(EntrySet([(log, 1, 60)])) }
+        let log = world.nodes[0].engine.kernel.cluster.log.me
+        world.tamper(1) { $0.engine.kernel.cluster.noteMissingHistory(EntrySet([(log, 1, 60)])) }
         world.run(milliseconds: 2_100)
         #expect(world.write(0, as: 9, "mem:2", event(1)) == nil)
-        world.tamper(1) { $0.engine.cluster.noteMissingHistory(EntrySet([(log, 50, 60)])) }
+        world.tamper(1) { $0.engine.kernel.cluster.noteMissingHistory(EntrySet([(log, 50, 60)])) }
         world.run(milliseconds: 2_100)
         #expect(world.responses(0, to: 9).map(\.status) == [200])
     }
@@ -151,7 +151,7 @@ struct AckTests {
                     == true)
             #expect(response?.message.contains("ack=mem:2") == true)
         }
-        world.tamper(0) { $0.engine.settings.clusterSize = 3 }
+        world.tamper(0) { $0.engine.kernel.settings.clusterSize = 3 }
         let majority = world.write(0, "majority")
         #expect(
             majority?.status == 409
@@ -159,7 +159,7 @@ struct AckTests {
         let more = world.write(0, "mem:4")
         #expect(more?.status == 409 && more?.message.contains("4 nodes, and this node knows 3 among 3") == true)
         #expect(more?.message.contains("at most ack=mem:3") == true)
-        world.tamper(0) { $0.engine.settings.clusterSize = 7 }
+        world.tamper(0) { $0.engine.kernel.settings.clusterSize = 7 }
         #expect(
             world.write(0, "majority")?.message.contains("4 nodes with a data directory (more than half of 7)") == true)
         world.sendText(1, #"{"type":"publish","ref":5,"ack":2,"event":\#(anyEvent)}"#, to: 0)
@@ -180,7 +180,7 @@ struct AckTests {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
         for _ in 0..<2 { world.add(profile: .fast) }
-        try #require(world.nodes[1].engine.mode == .joining)
+        try #require(world.nodes[1].engine.kernel.mode == .joining)
         #expect(world.write(1, level)?.status == 503)
         #expect(world.write(1, .post("/api/graph/nodes"), level, #"{"type":"x"}"#)?.status == 503)
         #expect(world.write(1, level, after: CompactVector(ReplicaID(0xa1), sequence: 9))?.status == 503)
@@ -221,7 +221,7 @@ struct AckTests {
         #expect(world.write(0, "mem:3")?.status == 409, "one has left")
         world.cutOff = [2]
         world.run(milliseconds: 10_000)
-        #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.state == .dead)
+        #expect(world.nodes[0].engine.kernel.cluster.membership.member(ReplicaID(0xa3))?.state == .dead)
         #expect(world.write(0, as: 8, "mem:2") == nil, "the dead one may come back")
         world.run(milliseconds: 5_000)
         #expect(world.responses(0, to: 8).map(\.status) == [504])
@@ -246,7 +246,7 @@ struct AckTests {
         world.tick(0, afterMs: 1)
         let response = try #require(world.responses(0).first)
         #expect(response.status == 504 && response.ack == "2")
-        #expect(response.clock == CompactVector(world.nodes[0].engine.replica, sequence: 1).text)
+        #expect(response.clock == CompactVector(world.nodes[0].engine.kernel.replica, sequence: 1).text)
         #expect(response.object["reached"] as? Int == 2 && response.object["needed"] as? Int == 3)
         let nodes = try #require(response.object["nodes"] as? [[String: String]])
         #expect(nodes.map { $0["name"] } == ["n0", "n1"] && nodes[1]["replica"] == "00000000000000a2")
@@ -344,7 +344,7 @@ struct AckTests {
         #expect(world.write(0, "mem:3", event(2)) == nil)
         world.deliver()
         #expect(world.responses(0).isEmpty)
-        #expect(world.nodes[2].engine.cluster.replication.waitingBytes > 0)
+        #expect(world.nodes[2].engine.kernel.cluster.replication.waitingBytes > 0)
         world.link(1, 2)
         world.deliver()
         #expect(world.responses(0).map(\.status) == [201])

@@ -121,7 +121,7 @@ struct AckWaitTests {
         #expect(late.status == 504 && late.behind == far.text)
         // If the level has become unreachable during the wait, nothing is written.
         #expect(world.write(0, as: 9, "mem:2", after: far) == nil)
-        world.tamper(0) { $0.engine.settings.clusterSize = 9 }
+        world.tamper(0) { $0.engine.kernel.settings.clusterSize = 9 }
         #expect(world.write(0, as: 10, "majority", after: far)?.status == 409)
     }
 
@@ -152,7 +152,7 @@ struct AckWaitTests {
         #expect(world.responses(0, to: 10_000 + waiting).map(\.status) == [503])
         world.silent = []
         world.deliver()
-        #expect(world.nodes[0].engine.heldReplyBytes == 0)
+        #expect(world.nodes[0].engine.acks.heldReplyBytes == 0)
         #expect(world.write(0, as: 20_000, "mem:2", long) == nil)
     }
 
@@ -189,7 +189,7 @@ struct AckWaitTests {
             }
         }
         world.tick(0, afterMs: 5_000)
-        #expect(world.metric(0, "ack_waiting") == 0 && world.nodes[0].engine.heldReplyBytes == 0)
+        #expect(world.metric(0, "ack_waiting") == 0 && world.nodes[0].engine.acks.heldReplyBytes == 0)
         let answered = world.replies[0].filter { $0.request >= 1_000 }.map(\.request)
         #expect(answered.sorted() == asked.filter { !gone.contains($0) })
         let statuses = Set(world.replies[0].filter { $0.request >= 1_000 }.map(\.response.status))
@@ -233,7 +233,7 @@ struct AckWaitTests {
     @Test("do not wait at all with a timeout of zero")
     func noWait() {
         var world = NodeWorld.linked(2)
-        world.tamper(0) { $0.engine.settings.ackTimeoutMs = 0 }
+        world.tamper(0) { $0.engine.kernel.settings.ackTimeoutMs = 0 }
         #expect(world.write(0, "mem:2", event(1))?.status == 504)
         world.deliver()
         #expect(world.write(0, "mem:2", event(1))?.status == 200)

@@ -48,7 +48,7 @@ struct ClockTests {
         _ = world.post(1, "test", "{}")
         world.link(0, 1)
         let both = clock(world.send(0, anyEvents).clock)
-        #expect(both == CompactVector(world.nodes[0].engine.cluster.log.vector))
+        #expect(both == CompactVector(world.nodes[0].engine.kernel.cluster.log.vector))
         #expect(both?.entries.map(\.sequence) == [2, 1])
         #expect(
             clock(world.send(0, .get("/api/signals")).clock)
@@ -184,12 +184,13 @@ struct ClockTests {
         #expect(world.responses(0).map(\.status) == [503])
 
         // Run until the silent writer is declared dead.
-        for _ in 0..<1_000 where world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == true {
+        for _ in 0..<1_000
+        where world.nodes[0].engine.kernel.cluster.membership.member(ReplicaID(0xa3))?.isPresent == true {
             for i in 0..<2 { world.tick(i, afterMs: 100) }
             world.deliver()
         }
-        #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == false)
-        #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
+        #expect(world.nodes[0].engine.kernel.cluster.membership.member(ReplicaID(0xa3))?.isPresent == false)
+        #expect(world.nodes[0].engine.kernel.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
         #expect(world.send(0, as: 6, after: all) == nil)
         world.deliver()
         world.tick(0, afterMs: 2_000)
@@ -338,7 +339,8 @@ struct ClockTests {
         #expect(world.responses(1, to: 8).count == 1)
         #expect(world.responses(1, to: 9).isEmpty)
         #expect(
-            world.nodes[1].engine.cluster.log.head(of: ReplicaID(0xa2)) == 0, "what nobody waits for is not written")
+            world.nodes[1].engine.kernel.cluster.log.head(of: ReplicaID(0xa2)) == 0,
+            "what nobody waits for is not written")
     }
 
     @Test("keeps no request waiting when the node leaves")

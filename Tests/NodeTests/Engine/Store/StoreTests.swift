@@ -107,12 +107,12 @@ import Testing
     func digest() throws {
         var world = try StoreWorld()
         #expect(world.post(1) == 201)
-        #expect(world.node.engine.cluster.syncedDigest == world.node.engine.cluster.log.digest)
+        #expect(world.node.engine.kernel.cluster.syncedDigest == world.node.engine.kernel.cluster.log.digest)
         world.isPrompt = false
         #expect(world.post(2) == nil)
-        #expect(world.node.engine.cluster.syncedDigest != world.node.engine.cluster.log.digest)
+        #expect(world.node.engine.kernel.cluster.syncedDigest != world.node.engine.kernel.cluster.log.digest)
         world.work()
-        #expect(world.node.engine.cluster.syncedDigest == world.node.engine.cluster.log.digest)
+        #expect(world.node.engine.kernel.cluster.syncedDigest == world.node.engine.kernel.cluster.log.digest)
     }
 
     @Test("A restart continues under the same id with the next epoch, and serves the same data")
@@ -123,16 +123,16 @@ import Testing
             world.send(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
         let id = String(node.dropFirst(7).prefix(36))
         #expect(world.send(.patch("/api/graph/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
-        let replica = world.node.engine.replica
+        let replica = world.node.engine.kernel.replica
         let before = world.everything()
         try world.restart()
         #expect(world.everything() == before)
-        #expect(world.node.engine.replica == replica)
-        #expect(world.node.engine.settings.epoch == 2)
+        #expect(world.node.engine.kernel.replica == replica)
+        #expect(world.node.engine.kernel.settings.epoch == 2)
         #expect(world.post(50) == 201)
         #expect(world.post(3) == 200)
         try world.restart()
-        #expect(world.node.engine.settings.epoch == 3)
+        #expect(world.node.engine.kernel.settings.epoch == 3)
         #expect(world.everything()[0].contains("p\(50 % 7)"))
     }
 
@@ -143,10 +143,10 @@ import Testing
         for start in 0..<30 {
             #expect(world.post(start) == 201)
             world.pass(milliseconds: 10)
-            let (log, before) = (world.node.engine.cluster.log, world.everything())
+            let (log, before) = (world.node.engine.kernel.cluster.log, world.everything())
             #expect(logs.insert(log.me).inserted && log.vector.entries.map(\.replica) == [log.me])
             for _ in 0...start % 2 { try world.restart() }
-            #expect(world.everything() == before && world.node.engine.cluster.log.vector == log.vector)
+            #expect(world.everything() == before && world.node.engine.kernel.cluster.log.vector == log.vector)
         }
         #expect(world.directory.contents.keys.contains { $0.kind == .snapshot })
     }
@@ -183,7 +183,7 @@ import Testing
             #expect(after[1...] == before[1...])
         }
         // An event that has left the log is still deduplicated by its id.
-        #expect(world.node.engine.cluster.log.start > 0)
+        #expect(world.node.engine.kernel.cluster.log.start > 0)
         #expect(world.post(0, filler: 100) == 200)
         #expect(world.post(599, "reward", filler: 100) == 200)
         #expect(world.post(600) == 201)
@@ -233,7 +233,7 @@ import Testing
     func torn() throws {
         var world = try StoreWorld()
         for i in 0..<5 { world.post(i) }
-        let replica = world.node.engine.replica
+        let replica = world.node.engine.kernel.replica
         let before = world.everything()
         let file = world.directory.contents.keys.max()!
         var other = try StoreWorld()
@@ -249,7 +249,7 @@ import Testing
             torn.directory.contents[file]! += bytes.prefix(kept)
             try torn.restart()
             #expect(torn.everything() == before)
-            #expect(torn.node.engine.replica == replica)
+            #expect(torn.node.engine.kernel.replica == replica)
             #expect(torn.lines.contains { $0.contains("incomplete commit") })
             #expect(torn.post(6) == 201)
             let after = torn.everything()
@@ -263,12 +263,12 @@ import Testing
     func tornWithPeers() throws {
         var world = try StoreWorld(seeds: [Address(ipv4: 0x7f00_0002, port: 7946)])
         #expect(world.post(1) == 201)
-        let replica = world.node.engine.replica
+        let replica = world.node.engine.kernel.replica
         let file = world.directory.contents.keys.max()!
         world.directory.contents[file]! += [1, 2, 3]
         try world.restart()
-        #expect(world.node.engine.replica == replica)
-        #expect(world.node.engine.cluster.log.me != replica)
+        #expect(world.node.engine.kernel.replica == replica)
+        #expect(world.node.engine.kernel.cluster.log.me != replica)
         #expect(world.post(2) == 201)
         let before = world.everything()
         try world.restart()
@@ -327,12 +327,12 @@ import Testing
         let old = Frame.protocols.upperBound
         var world = try StoreWorld()
         world.post(1)
-        let written = world.node.core.engine.cluster.log.end
+        let written = world.node.core.engine.kernel.cluster.log.end
         world.settings.supportedVersions = old + 2...old + 3
         try world.restart()
         world.pass(milliseconds: 1_000, step: 100)
-        #expect(world.node.core.engine.cluster.version.active == old + 2)
-        #expect(written > 0 && world.node.core.engine.cluster.log.end >= written)
+        #expect(world.node.core.engine.kernel.cluster.version.active == old + 2)
+        #expect(written > 0 && world.node.core.engine.kernel.cluster.log.end >= written)
         world.settings.supportedVersions = Frame.protocols
         #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .newerFormat }
     }

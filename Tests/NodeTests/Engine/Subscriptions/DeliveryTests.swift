@@ -42,7 +42,7 @@ struct FanOutTests {
         sessions.open(SessionID(1), .webSocket, agent: nil, by: .node, into: &effects)
         try sessions.subscribe(
             SessionID(1), [Filter(scope: nil, topic: "tokens.>")], wantsCursors: false, resume: nil, into: &effects)
-        #expect(sessions.topicInterests.takeChanges().count == 1)
+        #expect(sessions.takeInterestChanges().count == 1)
         sessions.leaveChannels(resuming: Resume(at: 2, in: log(of: 3), now: at(0)), into: &effects)
         #expect(!sessions.topicInterests.hasChanges && !sessions.replaying.isEmpty)
         sessions.close(SessionID(1), into: &effects)

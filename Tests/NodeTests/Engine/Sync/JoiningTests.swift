@@ -22,11 +22,11 @@ extension NodeWorld {
         }
     }
 
-    fileprivate var ids: [ClusterID?] { nodes.map { $0.engine.cluster.id } }
-    fileprivate var admissions: [Admission] { nodes.map { $0.engine.admission } }
+    fileprivate var ids: [ClusterID?] { nodes.map { $0.engine.kernel.cluster.id } }
+    fileprivate var admissions: [Admission] { nodes.map { $0.engine.kernel.admission } }
 
     fileprivate var isOneCluster: Bool {
-        Set(ids).count == 1 && nodes.allSatisfy { $0.engine.cluster.roster.voters.count == nodes.count }
+        Set(ids).count == 1 && nodes.allSatisfy { $0.engine.kernel.cluster.roster.voters.count == nodes.count }
             && admissions.allSatisfy { $0 == .voter }
     }
 
@@ -90,8 +90,10 @@ struct JoiningTests {
         world.run(milliseconds: 30_000)
         #expect(world.ids[0] != world.ids[1] && world.admissions[2] == .voter)
         for node in world.nodes {
-            let members = node.engine.cluster.roster.members.map(\.replica)
-            let alike = world.nodes.filter { $0.engine.cluster.id == node.engine.cluster.id }.map { $0.engine.replica }
+            let members = node.engine.kernel.cluster.roster.members.map(\.replica)
+            let alike = world.nodes.filter { $0.engine.kernel.cluster.id == node.engine.kernel.cluster.id }.map {
+                $0.engine.kernel.replica
+            }
             #expect(members == alike.sorted())
         }
         #expect(world.lines[1].contains { $0.contains("belongs to the cluster") })

@@ -25,8 +25,8 @@ extension NodeWorld {
         run(milliseconds: 20_000)
     }
 
-    fileprivate func rosterSize(at i: Int) -> Int { nodes[i].engine.cluster.roster.members.count }
-    fileprivate func hasJoined(_ i: Int) -> Bool { nodes[i].engine.admission.isComplete }
+    fileprivate func rosterSize(at i: Int) -> Int { nodes[i].engine.kernel.cluster.roster.members.count }
+    fileprivate func hasJoined(_ i: Int) -> Bool { nodes[i].engine.kernel.admission.isComplete }
 }
 
 @Suite("The limit on members")
@@ -66,8 +66,8 @@ struct MemberLimitTests {
         world.run(milliseconds: 60_000)
         world.join(seeds: [0, 1, 2, 3])
         for i in 0..<4 {
-            #expect(world.nodes[i].engine.admission == .voter && world.rosterSize(at: i) == 4)
-            #expect(world.nodes[i].engine.cluster.mesh.linkedPeers.count == 3)
+            #expect(world.nodes[i].engine.kernel.admission == .voter && world.rosterSize(at: i) == 4)
+            #expect(world.nodes[i].engine.kernel.cluster.mesh.linkedPeers.count == 3)
         }
         #expect(!world.hasJoined(4))
     }
@@ -79,7 +79,7 @@ struct MemberLimitTests {
         world.join(seeds: [0, 3], size: 2)
         world.run(milliseconds: 60_000)
         #expect(world.rosterSize(at: 0) == 3 && world.rosterSize(at: 3) == 2)
-        #expect(world.nodes[3...].allSatisfy { $0.engine.admission == .joining })
+        #expect(world.nodes[3...].allSatisfy { $0.engine.kernel.admission == .joining })
     }
 
     @Test("A roster of any size fits into a hello, and lists the present members")

@@ -62,16 +62,16 @@ struct MergeTests {
     @Test("keeps the writes and deletions of both sides, under their original stamps")
     func bothSides() {
         var world = Self.comeBack()
-        let (old, written) = (world.nodes[2].engine.replica, world.send(2, .get("/api/events/\(id(20))")).text)
+        let (old, written) = (world.nodes[2].engine.kernel.replica, world.send(2, .get("/api/events/\(id(20))")).text)
         #expect(world.metric(0, "tombstones") == 1, "a tombstone waits for every member of the roster")
         world.run(milliseconds: 20_000)
-        #expect(world.nodes[2].engine.replica == old)
+        #expect(world.nodes[2].engine.kernel.replica == old)
         for i in 0..<3 {
             #expect(world.events(i) == ([1, 2, 10, 11] + Array(20..<24)).map(id).reversed())
             for number in [2, 11, 20] { #expect(world.send(i, .get("/api/graph/nodes/\(id(number))")).status == 200) }
             for number in [3, 4] { #expect(world.send(i, .get("/api/graph/nodes/\(id(number))")).status == 404) }
             #expect(world.send(i, .get("/api/events/\(id(20))")).text == written)
-            #expect(world.nodes[i].engine.documents.hash == world.nodes[0].engine.documents.hash)
+            #expect(world.nodes[i].engine.kernel.documents.hash == world.nodes[0].engine.kernel.documents.hash)
         }
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(1) == world.strengths(0))
         #expect(
@@ -131,7 +131,7 @@ struct MergeTests {
         let texts = (0..<3).map { world.send($0, .get("/api/graph/nodes/\(id(1))")).text }
         #expect(texts[0].contains("early") && texts[0].contains("late"))
         #expect(texts[1] == texts[0] && texts[2] == texts[0])
-        #expect(world.nodes[0].engine.documents.hash == world.nodes[2].engine.documents.hash)
+        #expect(world.nodes[0].engine.kernel.documents.hash == world.nodes[2].engine.kernel.documents.hash)
     }
 
     @Test("gives the later of two processes with one id a new id, and keeps the writes of both")
@@ -142,19 +142,19 @@ struct MergeTests {
         world.run(milliseconds: 2_000)
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"first","value":0.5}"#)
         // Simulate a copied data directory: a second process with node 0's id at another address.
-        world.add(profile: .fast, replica: world.nodes[0].engine.replica) {
+        world.add(profile: .fast, replica: world.nodes[0].engine.kernel.replica) {
             $0.founding = .shared(ClusterID(origin: 1), isFounder: true)
         }
-        world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
+        world.tamper(2) { $0.engine.kernel.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
         world.open(1, at: 2)
         world.run(milliseconds: 15_000)
-        #expect(world.nodes[0].engine.replica == ReplicaID(0xa1))
+        #expect(world.nodes[0].engine.kernel.replica == ReplicaID(0xa1))
         #expect(world.closedSessions[2].map(\.code) == [1_012])
-        #expect(Set(world.nodes.map { $0.engine.replica }).count == 3)
+        #expect(Set(world.nodes.map { $0.engine.kernel.replica }).count == 3)
         for i in 0..<3 { #expect(Set(world.events(i)) == [id(1), id(2)]) }
         #expect(world.strengths(2) == world.strengths(0))
-        #expect(world.nodes[0].engine.cluster.log.digest == world.nodes[2].engine.cluster.log.digest)
+        #expect(world.nodes[0].engine.kernel.cluster.log.digest == world.nodes[2].engine.kernel.cluster.log.digest)
     }
 }
 
@@ -171,7 +171,7 @@ struct ReadableTests {
             _ = world.post(second % 2, "reward", #"{"pattern":"p","value":0.01}"#)
             world.run(milliseconds: 5_000)
         }
-        let oldest = world.nodes[0].engine.signals.map.oldestReadableMs
+        let oldest = world.nodes[0].engine.learning.signals.map.oldestReadableMs
         #expect(oldest > startMs + 60_000 && oldest < startMs + 145_000)
         for request in [
             Request.get("/api/signals", query: ["at": oldest]),
@@ -188,7 +188,7 @@ struct ReadableTests {
             #expect(response.status == 410 && response.message.contains("\(oldest)"), "\(response.text)")
         }
         // Compaction must not change signals: both nodes agree at all times that both can still evaluate.
-        let at = max(oldest, world.nodes[1].engine.signals.map.oldestReadableMs)
+        let at = max(oldest, world.nodes[1].engine.learning.signals.map.oldestReadableMs)
         for ms in [at, at + 30_000, at + 59_000] {
             #expect(world.strengths(0, at: ms) == world.strengths(1, at: ms))
         }

@@ -27,9 +27,10 @@ extension NodeWorld {
     /// Everything about a node's state that peers with equal logs must share.
     fileprivate func state(_ i: Int) -> [UInt64] {
         let node = nodes[i]
-        let minutes = node.engine.signals.map.hashes(after: 0).flatMap { [$0.minute, $0.hash] }
+        let minutes = node.engine.learning.signals.map.hashes(after: 0).flatMap { [$0.minute, $0.hash] }
         return [
-            node.engine.cluster.log.digest, node.engine.documents.hash, UInt64(node.engine.signals.map.operationCount),
+            node.engine.kernel.cluster.log.digest, node.engine.kernel.documents.hash,
+            UInt64(node.engine.learning.signals.map.operationCount),
         ] + minutes
     }
 
@@ -64,7 +65,7 @@ struct SnapshotStateTests {
     @Test("gives a new node the state below the floor while writes continue; reads get 503 until it is complete")
     func newcomer() {
         var world = Self.old(bytesPerMs: 64)
-        #expect(world.nodes[0].engine.cluster.log.dropped > 200)
+        #expect(world.nodes[0].engine.kernel.cluster.log.dropped > 200)
         world.add(replication: .short(), profile: .fast)
         var (refused, answered) = (0, 0)
         for number in 300..<450 {
@@ -102,7 +103,7 @@ struct SnapshotStateTests {
         world.tick(2)
         world.open(1, at: 2)
         world.run(milliseconds: 2_000)
-        #expect(world.nodes[2].engine.index.eventCount > 10)
+        #expect(world.nodes[2].engine.kernel.index.eventCount > 10)
         #expect(world.delivered(1, at: 2) == [] && world.closedSessions[2].map(\.code) == [1_012])
         world.open(2, at: 2)
         world.work(300..<301, at: [0, 1])
@@ -120,7 +121,7 @@ struct SnapshotStateTests {
         world.run(milliseconds: 2_000)
         #expect(world.metric(1, "snapshots_read_total") == 1 && world.state(1) == world.state(0))
         #expect(world.send(1, .patch("/api/graph/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
-        #expect(world.nodes[1].engine.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
+        #expect(world.nodes[1].engine.kernel.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
         world.run(milliseconds: 1_000)
         for i in 0..<2 { #expect(world.send(i, .get("/api/graph/nodes/\(id(5_002))")).text.contains("later")) }
     }
@@ -137,7 +138,8 @@ struct SnapshotStateTests {
             for node in 0..<3 {
                 let response = world.post(node, id: id(number), number % 3 == 0 ? "reward" : "proposal", known)
                 #expect(response.status == 200 && response.id == id(number), "\(number) at \(node)")
-                #expect(response.object["replica"] as? String == world.nodes[number % 2].engine.replica.description)
+                #expect(
+                    response.object["replica"] as? String == world.nodes[number % 2].engine.kernel.replica.description)
             }
         }
         #expect(world.send(0, .get("/api/events/\(id(0))")).status == 404, "the event has left the log")
@@ -161,7 +163,9 @@ struct SnapshotStateTests {
         #expect(world.nodes[2].engine.transfers.incoming == nil)
         #expect(world.nodes[0].engine.transfers.outgoing.isEmpty && world.nodes[1].engine.transfers.outgoing.isEmpty)
         if afterMs >= 60 {
-            #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.map.count == 0)
+            #expect(
+                world.nodes[2].engine.kernel.documents.count == 0
+                    && world.nodes[2].engine.learning.signals.map.count == 0)
         }
         #expect(world.post(2, id: id(900), "proposal", #"{"action":"own"}"#).status == 503, "it is still joining")
         world.run(milliseconds: 6_000)
@@ -209,15 +213,16 @@ struct StateComparisonTests {
         let sound = world.state(0)
         #expect(world.state(1) == sound)
         world.tamper(broken) { node in
-            let stamp = HybridTimestamp(time: node.engine.cluster.hybrid.last, replica: ReplicaID(0xdead))
+            let stamp = HybridTimestamp(time: node.engine.kernel.cluster.hybrid.last, replica: ReplicaID(0xdead))
             guard what == "documents" else {
                 let name = Array("foreign".utf8)
-                return node.engine.signals.map.insert(
-                    .touch, scope: name.span.bytes, pattern: name.span.bytes, at: stamp)
+                var signals = node.engine.learning.signals
+                signals.map.insert(.touch, scope: name.span.bytes, pattern: name.span.bytes, at: stamp)
+                return node.engine.learning = Learning(signals, node.engine.learning.rankings)
             }
             var put: [UInt8] = []
             DocumentMap.encode("node/\(id(5_020))", [.set(field: "data/n", value: Array("1".utf8))], into: &put)
-            try? node.engine.documents.apply(put.span.bytes, at: stamp)
+            try? node.engine.kernel.documents.apply(put.span.bytes, at: stamp)
         }
         #expect(world.state(broken) != sound)
         // Something is written, so that the digests are compared again.
@@ -225,7 +230,8 @@ struct StateComparisonTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
         #expect(
-            world.nodes[1 - broken].engine.signals.map.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
+            world.nodes[1 - broken].engine.learning.signals.map.operationCount >= Int(sound[2])
+                + (what == "operations" ? 1 : 0))
         let shown = world.send(1 - broken, .get("/api/graph/nodes/\(id(5_020))")).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))

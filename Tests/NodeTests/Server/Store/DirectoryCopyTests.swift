@@ -37,7 +37,7 @@ private final class NodeOnDisk {
         writer = DiskWriter(
             SystemFiles(directory: lock.directory), directory: path, room: .init(step: 1 << 16), clock: { 0 })
         var reader = try DirectoryReader(lock.directory, path: path)
-        var opening = Engine.Opening(freshReplica: ReplicaID(Entropy.next() | 1))
+        var opening = DataOpening(freshReplica: ReplicaID(Entropy.next() | 1))
         opening.source = lock.source
         core = try NodeCore.open(
             NodeSettings(name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7_946)), &reader,
@@ -48,7 +48,7 @@ private final class NodeOnDisk {
         try lock.wasRenewed()
     }
 
-    var replica: ReplicaID { core.engine.replica }
+    var replica: ReplicaID { core.engine.kernel.replica }
 
     /// Posts events and returns the last response.
     func post(_ count: Int) -> String? {

@@ -82,7 +82,7 @@ struct DurableLife: ~Copyable {
         let settings = NodeSettings(
             name: "n", replica: ReplicaID(1), advertise: Address(ipv4: 0x7f00_0001, port: 7_946),
             replication: .init(retention: .init(bytes: 8 << 20)))
-        var opening = Engine.Opening(freshReplica: ReplicaID(rng.next() | 1))
+        var opening = DataOpening(freshReplica: ReplicaID(rng.next() | 1))
         // The node has no peers, so any damage ends the test.
         opening.acceptsLoss = false
         now = now.advanced(milliseconds: 1_000)

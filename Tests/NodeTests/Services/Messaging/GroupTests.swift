@@ -40,9 +40,9 @@ struct GroupTests {
         var replication = Replication.Settings(retention: .init(entries: 40))
         replication.retention.memoryMs = Soak.share(25_000, of: replication.retention.memoryMs)
         var it = GroupWorld(nodes: 2, replication: replication)
-        let (ended, unknown) = (it.world.nodes[1].engine.replica, ReplicaID(0xff))
+        let (ended, unknown) = (it.world.nodes[1].engine.kernel.replica, ReplicaID(0xff))
         func hasReceipts(_ log: ReplicaID, at node: Int) -> Bool {
-            !it.world.nodes[node].engine.documents.fields(of: "group/g", prefix: "p/\(log)/").isEmpty
+            !it.world.nodes[node].engine.kernel.documents.fields(of: "group/g", prefix: "p/\(log)/").isEmpty
         }
         it.consume(1, at: 0)
         it.post(1, at: 1)
@@ -278,12 +278,12 @@ struct GroupTests {
             #"{"id":"\#(letterID.text)","topic":"\#(topic)","type":"dead_letter","source":"s","#
             + #""correlation_id":"\#(id(1))","data":{}}"#
         #expect(it.world.post(0, letter).status == 201)
-        let known = try #require(it.world.nodes[0].engine.index.positions(withID: letterID).first)
-        for number in 2...2_000 where it.world.nodes[0].engine.holds(known) {
+        let known = try #require(it.world.nodes[0].engine.kernel.index.positions(withID: letterID).first)
+        for number in 2...2_000 where it.world.nodes[0].engine.kernel.holds(known) {
             it.post(number, at: 0, topic: "filler")
             it.run(10)
         }
-        let isHeld = it.world.nodes[0].engine.holds(known)
+        let isHeld = it.world.nodes[0].engine.kernel.holds(known)
         try #require(!isHeld)
 
         it.acknowledge(id(1), session: 1, at: 0, nack: 0)
@@ -345,11 +345,11 @@ struct GroupTests {
     @Test("gets no events from before its creation, not even from logs that have ended")
     func endedLogs() {
         var it = GroupWorld(nodes: 2)
-        let former = it.world.nodes[1].engine.replica
+        let former = it.world.nodes[1].engine.kernel.replica
         for number in 1...3 { it.post(number, at: 1) }
         it.world.takeNewID(1)
         it.run(20_000)
-        let log = it.world.nodes[0].engine.cluster.log
+        let log = it.world.nodes[0].engine.kernel.cluster.log
         #expect(log.vector[former] == 0 && log.knownSlot(of: former) != nil, "it has ended, and is still held")
         for number in 4...5 { it.post(number, at: 1) }
         it.consume(1, at: 0)

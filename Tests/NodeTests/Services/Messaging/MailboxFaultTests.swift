@@ -43,7 +43,7 @@ struct MailboxFaultTests {
         #expect(Set(rest + there + here) == Set((1...10).map { id($0) }))
         let last = world.taken(0, max: 1) + world.taken(1) + world.taken(2)
         #expect(last.count == rest.count && Set(last) == Set(rest), "one owner again")
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("A broadcast outlives its age limit for a mailbox that was opened on the other side of a partition")
@@ -84,14 +84,14 @@ struct MailboxFaultTests {
         world.run(milliseconds: 10_000)
         for i in 0..<3 {
             // As retention does, hide the taken copy and forget its id.
-            let taken = world.nodes[2].engine.cluster.log.me
+            let taken = world.nodes[2].engine.kernel.cluster.log.me
             world.act(i) { core, _ in
-                let log = core.engine.cluster.log
-                let positions = core.engine.index.positions(of: EventKind.message).filter {
+                let log = core.engine.kernel.cluster.log
+                let positions = core.engine.kernel.index.positions(of: EventKind.message).filter {
                     log.stamp(at: $0).replica == taken
                 }
                 #expect(positions.count == 1)
-                core.engine.delete(positions, freesIDs: true)
+                core.engine.retained.delete(positions, freesIDs: true, &core.engine.blobs, &core.engine.kernel)
             }
             world.rebuild(i)
             #expect(world.peek(i) == [id(2)])
@@ -123,7 +123,9 @@ struct MailboxFaultTests {
     func ownerDies() {
         var world = trio()
         let agent = (0..<50).map { "agent\($0)" }.first { name in
-            world.nodes[0].engine.coordinator(of: Array(name.utf8), preferred: nil) == world.nodes[2].engine.replica
+            world.nodes[0].engine.handover.coordinator(
+                of: Array(name.utf8), preferred: nil, world.nodes[0].engine.kernel)
+                == world.nodes[2].engine.kernel.replica
         }!
         for number in 1...3 { _ = world.send(number - 1, message(number, to: agent)) }
         world.run(milliseconds: 500)
@@ -144,7 +146,9 @@ struct MailboxFaultTests {
     func silentOwner() {
         var world = NodeWorld.linked(2)
         let agent = (0..<50).map { "agent\($0)" }.first { name in
-            world.nodes[0].engine.coordinator(of: Array(name.utf8), preferred: nil) == world.nodes[1].engine.replica
+            world.nodes[0].engine.handover.coordinator(
+                of: Array(name.utf8), preferred: nil, world.nodes[0].engine.kernel)
+                == world.nodes[1].engine.kernel.replica
         }!
         _ = world.send(0, message(1, to: agent))
         world.deliver()
@@ -169,7 +173,9 @@ struct MailboxFaultTests {
     func abandoned() {
         var world = NodeWorld.linked(2)
         let agent = (0..<50).map { "agent\($0)" }.first { name in
-            world.nodes[0].engine.coordinator(of: Array(name.utf8), preferred: nil) == world.nodes[1].engine.replica
+            world.nodes[0].engine.handover.coordinator(
+                of: Array(name.utf8), preferred: nil, world.nodes[0].engine.kernel)
+                == world.nodes[1].engine.kernel.replica
         }!
         _ = world.send(0, message(1, to: agent))
         world.deliver()
@@ -272,14 +278,15 @@ struct MailboxFaultTests {
         var world = NodeWorld.linked(2)
         _ = world.send(0, message(1))
         world.deliver()
-        let peer = world.nodes[1].engine.replica
+        let peer = world.nodes[1].engine.kernel.replica
         var samples: [[UInt8]] = [[], [0], [0, 1, 200], [1, 1], [2], [3, 1, 0], [1, 1, 1, 97, 255, 255, 3]]
         var good: [UInt8] = []
         var read = VersionVector()
         read.advance(peer, to: 3)
         let take = Request.post("/api/bus/mailbox/bob/take?max=5")
         let forwarded = ForwardFrame.Forwarded(
-            key: take.endpoint!.key, parameters: take.parameters, caller: world.nodes[1].engine.currentRequest.caller,
+            key: take.endpoint!.key, parameters: take.parameters,
+            caller: world.nodes[1].engine.kernel.currentRequest.caller,
             body: [],
             attachment: Array(#"{"agent":"bob","dropped":{}}"#.utf8), read: read)
         ForwardFrame.request(1, forwarded).encode(into: &good)

@@ -93,7 +93,10 @@ struct MessageTests {
             #expect(Set(seen).count == 12 && seen.count == 12, "\(agent)")
         }
         let owners = Set(
-            ["a", "b", "c", "d", "e", "f"].map { world.nodes[0].engine.coordinator(of: Array($0.utf8), preferred: nil) }
+            ["a", "b", "c", "d", "e", "f"].map {
+                world.nodes[0].engine.handover.coordinator(
+                    of: Array($0.utf8), preferred: nil, world.nodes[0].engine.kernel)
+            }
         )
         #expect(owners.count > 1, "the test covers several coordinators")
         #expect((0..<3).reduce(0) { $0 + world.metric($1, "forwards_total")! } > 0)

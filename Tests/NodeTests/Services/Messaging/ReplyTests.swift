@@ -96,7 +96,7 @@ struct ReplyTests {
         var world = NodeWorld()
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
         world.feed(.requestAbandoned(RequestID(50)), [], to: 0)
-        #expect(world.metric(0, waiting) == 0 && world.nodes[0].engine.deferrals.isEmpty)
+        #expect(world.metric(0, waiting) == 0 && world.nodes[0].engine.responses.deferrals.isEmpty)
         #expect(asked(&world, 0, as: 51, #"{"type":"do","source":"a"}"#)?.message.contains("topic") == true)
         #expect(asked(&world, 0, as: 52, request(2), timeoutMs: 600_001)?.status == 400)
         #expect(asked(&world, 0, as: 53, request(3, #","response_topic":"a.*""#))?.status == 400)

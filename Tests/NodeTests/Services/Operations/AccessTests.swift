@@ -185,7 +185,7 @@ struct AccessTests {
         #expect(world.send(0, .delete("/api/access/tokens/t1")).status < 300)
         world.lostFrames = [1: [.entries]]
         world.link(0, 1)
-        world.tamper(1) { $0.engine.staleness.wasLongAway = true }
+        world.tamper(1) { $0.engine.kernel.conditions.wasLongAway = true }
         let refused = publish()
         #expect(refused.contains(#""code":"catching_up""#))
         #expect(world.closedSessions[1].map(\.session) == [nats])

@@ -24,7 +24,7 @@ struct AuthorityTests {
         world.sendText(5, #"{"type":"publish","event":\#(Self.event)}"#, to: 0)
         world.sendText(5, #"{"type":"subscribe","group":"g","filter":{"topic":">"}}"#, to: 0)
         #expect(world.send(0, .get("/api/events/topic/pay?limit=9")).text == "[]")
-        #expect(world.sent[0].isEmpty && world.nodes[0].engine.documents.count == 0)
+        #expect(world.sent[0].isEmpty && world.nodes[0].engine.kernel.documents.count == 0)
     }
 
     @Test("A request without a credential is refused before it waits for its clock")

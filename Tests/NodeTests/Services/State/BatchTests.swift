@@ -37,7 +37,7 @@ extension NodeWorld {
     fileprivate mutating func traces(_ i: Int) -> [String] {
         // The audit records a denied request.
         let audited = send(i, .get("/api/events/topic/hypha.audit?limit=9")).list.count
-        let (end, documents) = (Int(nodes[i].engine.cluster.log.end) - audited, nodes[i].engine.documents)
+        let (end, documents) = (Int(nodes[i].engine.kernel.cluster.log.end) - audited, nodes[i].engine.kernel.documents)
         return ["\(end)", "\(documents.hash)", "\(documents.byteCount)"]
             + ["context_namespaces", "events_accepted_total"].map { "\(metric(i, $0) ?? -1)" }
     }
@@ -206,15 +206,15 @@ struct BatchTests {
         #expect(world.traces(0) == before)
         #expect(world.send(0, .post("/api/batch"), batch(writes.dropLast())).list.count == 1_000)
         world.deliver()
-        #expect(world.nodes[1].engine.cluster.log.digest == world.nodes[0].engine.cluster.log.digest)
-        #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
+        #expect(world.nodes[1].engine.kernel.cluster.log.digest == world.nodes[0].engine.kernel.cluster.log.digest)
+        #expect(world.nodes[1].engine.kernel.documents.hash == world.nodes[0].engine.kernel.documents.hash)
     }
 
     @Test("counts its additions against the limits of shared context")
     mutating func bounds() {
         world.tamper(0) {
             let contexts = $0.services.directory[Contexts.self]
-            (contexts.service.maximumKeys, $0.engine.settings.countLimits["namespaces"]) = (2, 2)
+            (contexts.service.maximumKeys, $0.engine.kernel.settings.countLimits["namespaces"]) = (2, 2)
         }
         let before = world.traces(0)
         let keys = world.batch(0, set("1"), set("2"), set("3"))
@@ -244,7 +244,7 @@ struct BatchTests {
         #expect(world.traces(0) == before)
         #expect(world.send(0, .post("/api/batch"), batch((0..<200).map { _ in set("k", long) })).status == 200)
         world.deliver()
-        #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
+        #expect(world.nodes[1].engine.kernel.documents.hash == world.nodes[0].engine.kernel.documents.hash)
     }
 
     @Test("lets rewards find the signals of earlier events in the batch")

@@ -56,7 +56,10 @@ struct BlobUploadTests {
         let (ada, half) = (Owner(key: "ada"), 1 << 19)
         var pending = PendingBlobs()
         func fits(_ size: Int, _ owner: Owner) -> Bool {
-            (try? world.nodes[0].core.engine.checkCapacity(forBlobOf: size, owner, pending)) != nil
+            func fits(in engine: inout Engine) -> Bool {
+                (try? engine.quotas.checkCapacity(forBlobOf: size, owner, pending, engine.blobs, engine.kernel)) != nil
+            }
+            return fits(in: &world.nodes[0].core.engine)
         }
         #expect([fits(half, ada), fits(half + 1, ada)] == [true, false])
         pending.add(bytes: half, for: ada)

@@ -86,7 +86,7 @@ struct ContextConditionTests {
         world.run(milliseconds: 2_000)
         let told = world.send(0, .get("/api/context/a/history?key=k&limit=9")).list
         #expect(told.compactMap { $0["action"] as? String } == ["expire"], "one node removes it, and its value")
-        #expect(world.nodes[1].engine.documents.fieldCount(of: "context/a") == 2)
-        #expect(world.nodes[1].engine.documents.fieldCount(of: "context-expiry/a") == 1)
+        #expect(world.nodes[1].engine.kernel.documents.fieldCount(of: "context/a") == 2)
+        #expect(world.nodes[1].engine.kernel.documents.fieldCount(of: "context-expiry/a") == 1)
     }
 }

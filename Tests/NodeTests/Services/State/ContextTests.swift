@@ -257,11 +257,11 @@ struct ContextTests {
             ("a.*", "k", #"{"value":1}"#, "namespace: expected dot-separated segments"),
         ])
     mutating func mistakes(namespace: String, key: String, body: String, message: String) {
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         let response = world.send(0, .put("/api/context/\(namespace)/\(key)"), by: "ada", body)
         #expect(
             response.status == 400 && response.message.hasPrefix("Validation error: \(message)"), "\(response.message)")
-        #expect(world.nodes[0].engine.cluster.log.end == before)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before)
     }
 
     @Test(
@@ -272,12 +272,12 @@ struct ContextTests {
             ("", "k", 404, "namespace: expected"),
         ])
     mutating func unreachable(namespace: String, key: String, status: Int, message: String) {
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         #expect(world.set(0, key, "1", in: namespace).status == status)
         let write = #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":1}}"#
         let response = world.send(0, .post("/api/batch"), #"{"writes":[\#(write)]}"#)
         #expect(response.status == 400 && response.message.contains(message), "\(response.message)")
-        #expect(world.nodes[0].engine.cluster.log.end == before)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before)
     }
 
     @Test("writes nothing beyond its limits")
@@ -289,16 +289,16 @@ struct ContextTests {
         let most = Contexts.maximumValueBytes - 100
         #expect(world.set(0, "k", text(most)).status == 201 && world.set(0, "k", text(most)).status == 200)
         #expect(world.set(0, "k", nested(Contexts.maximumDepth)).status == 200)
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         let long = world.set(0, "k", text(Contexts.maximumValueBytes))
         #expect(long.status == 413 && long.message.contains("spread it over several keys"))
         #expect(world.set(0, "k", nested(Contexts.maximumDepth + 1)).message.contains("nested more than 100 levels"))
         #expect(world.set(0, String(repeating: "k", count: 1_025), "1").status == 400)
         #expect(world.set(0, "k", "1", in: String(repeating: "n", count: 1_025)).status == 400)
-        #expect(world.nodes[0].engine.cluster.log.end == before)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before)
         world.tamper(0) {
             let contexts = $0.services.directory[Contexts.self]
-            (contexts.service.maximumKeys, $0.engine.settings.countLimits["namespaces"]) = (20, 2)
+            (contexts.service.maximumKeys, $0.engine.kernel.settings.countLimits["namespaces"]) = (20, 2)
         }
         for n in 1..<20 { _ = world.set(0, "k\(n)", "1") }
         let full = world.set(0, "one more", "1")

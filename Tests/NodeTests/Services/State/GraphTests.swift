@@ -50,7 +50,7 @@ struct GraphTests {
         let edges = (left.object["edges"] as? [[String: String]] ?? []).map { "\($0["type"]!)\($0["to"]!.suffix(1))" }
         #expect(edges == ["b3", "a2", "c2", "d4"], "by the stamp of the write that won")
         #expect(edge(1, 1, 4, "d").text == left.text, "an edge that is there is not written again")
-        #expect(world.nodes[0].engine.counters.malformedPuts == 0)
+        #expect(world.nodes[0].engine.kernel.counters.malformedPuts == 0)
     }
 
     @Test("merges a node that both sides created under one id")
@@ -100,10 +100,10 @@ struct GraphTests {
         #expect(data(merged) == #"{"a":{"x":1,"z":{"v":1.50}},"c":[null],"é":"e"}"#)
         #expect(data(patch(0, 1, #"{"data":{"a":3,"nothing":null}}"#)) == #"{"a":3,"c":[null],"é":"e"}"#)
         #expect(data(patch(0, 1, #"{"data":null}"#)) == "{}")
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         let nothing = patch(0, 1, #"{"data":{"nothing":null}}"#)
         #expect((nothing.status, nothing.stamp) == (200, ""))
-        #expect(world.nodes[0].engine.cluster.log.end == before, "what changes nothing is not written")
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before, "what changes nothing is not written")
     }
 
     @Test("keeps concurrent patches of different fields, and the later patch of one field")

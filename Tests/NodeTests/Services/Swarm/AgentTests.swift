@@ -53,10 +53,10 @@ struct AgentTests {
     mutating func replacing() throws {
         _ = register(0, "a", #"{"capabilities":["x"]}"#)
         _ = register(0, "a", Self.alpha)
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         let again = register(0, "a", Self.alpha)
         #expect((again.status, again.stamp) == (200, ""))
-        #expect(world.nodes[0].engine.cluster.log.end == before, "what is there is not written again")
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before, "what is there is not written again")
         let whole = register(0, "a", #"{"available_resources":["translation"]}"#)
         #expect(whole.status == 200)
         #expect(
@@ -87,7 +87,7 @@ struct AgentTests {
     mutating func missedHeartbeats(at node: Int) {
         func isBeating(_ world: inout NodeWorld, at i: Int) -> Bool {
             var value: [UInt8]?
-            world.tamper(i) { value = $0.engine.documents.value(of: "beating", in: "agent/a") }
+            world.tamper(i) { value = $0.engine.kernel.documents.value(of: "beating", in: "agent/a") }
             return value != nil
         }
         world.link(0, 1)
@@ -99,8 +99,8 @@ struct AgentTests {
         #expect(world.send(node, .post("/api/agents/a/heartbeat"), by: "a").status == 200)
         world.pass(milliseconds: 200_000)
         for _ in 0..<3 { world.tick(1 - node, afterMs: 10_000) }
-        world.link(0, 1)
-        world.run(milliseconds: 5_000)
+        world.hasNetwork = true
+        world.run(milliseconds: 30_000)
         #expect(isBeating(&world, at: 0) && isBeating(&world, at: 1))
         world.run(milliseconds: 200_000)
         #expect(!isBeating(&world, at: 0) && !isBeating(&world, at: 1))
@@ -261,7 +261,7 @@ struct AgentTests {
         world.deliver()
         let seen = "2025-02-19T21:20:31.123Z"
         for i in 0...1 { #expect(status(&world, i) == ["offline", seen]) }
-        let entries = world.nodes[0].engine.cluster.log.end
+        let entries = world.nodes[0].engine.kernel.cluster.log.end
         for (laterMs, isWritten) in [(9_999, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
             world.feed(.sessionOpened(SessionID(8), by: Credential("a", .loopback)), [], to: 0)
@@ -271,9 +271,9 @@ struct AgentTests {
         }
         // For an unregistered agent, a connection writes only its mailbox.
         world.feed(.sessionOpened(SessionID(9), by: Credential("stranger", .loopback)), [], to: 0)
-        let strangers = world.nodes[0].engine.cluster.log.end
+        let strangers = world.nodes[0].engine.kernel.cluster.log.end
         world.close(9, at: 0)
-        #expect(world.nodes[0].engine.cluster.log.end == strangers && strangers > entries)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == strangers && strangers > entries)
     }
 
     @Test("If an agent's node is gone, one other node records when the agent was last seen")
@@ -291,7 +291,7 @@ struct AgentTests {
         let shown = (0...1).map { world.send($0, .get("/api/agents/a")) }
         #expect(shown[0].text == shown[1].text)
         #expect(shown[0].text.contains(#""online_status":"offline","last_seen_at":"2025"#))
-        let fields = world.nodes[0].engine.documents.fields(of: "agent/a")
+        let fields = world.nodes[0].engine.kernel.documents.fields(of: "agent/a")
         #expect(fields.filter { $0.name == "last_seen" }.count == 1)
     }
 

@@ -167,12 +167,12 @@ struct PresentAgentTests {
         var lab = Lab(nodes: 1)
         lab.connect("ada")
         lab.crash("ada")
-        let before = lab.world.nodes[0].engine.documents.hash
+        let before = lab.world.nodes[0].engine.kernel.documents.hash
         for _ in 0..<20 {
             lab.connect("ada")
             lab.crash("ada")
         }
-        #expect(lab.world.nodes[0].engine.documents.hash == before)
+        #expect(lab.world.nodes[0].engine.kernel.documents.hash == before)
     }
 }
 

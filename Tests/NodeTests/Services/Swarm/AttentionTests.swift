@@ -85,9 +85,9 @@ struct AttentionTests {
                 + #""last_interaction_at":"\#(time)","importance":7.5,"deadline_at":"2025-02-20T21:20:30.123Z","relation":0.5,"#
                 + #""state":{"at":[1]}}],"updated_at":"\#(time)"}"#)
         #expect(world.send(1, .get("/api/agents/a/attention")).text == made.text)
-        let before = world.nodes[0].engine.cluster.log.end
+        let before = world.nodes[0].engine.kernel.cluster.log.end
         #expect(set(0, "d/1", #"{"importance":7.5}"#).text == made.text, "what is not named stays")
-        #expect(world.nodes[0].engine.cluster.log.end == before)
+        #expect(world.nodes[0].engine.kernel.cluster.log.end == before)
         let reset = set(1, "d/1", #"{"importance":null,"deadline_at":null,"state":null}"#)
         #expect(reset.text.contains(#""importance":5.0,"deadline_at":null,"relation":0.5,"state":null"#))
     }

@@ -35,7 +35,7 @@ struct ChatFaultTests {
         }
         #expect(Set((0..<3).map { world.chats($0, .get("/api/chats/c")).text }).count == 1)
         #expect(Set((0..<3).map { world.unread($0, "o") }).count == 1)
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("A member removed on one side stays removed, though the other gave it another role, before or after")
@@ -168,7 +168,7 @@ struct ChatFaultTests {
         world.run(milliseconds: 2_000)
         world.add(replication: small, profile: .fast)
         world.run(milliseconds: 10_000)
-        #expect(world.nodes[2].engine.snapshotsRead > 0)
+        #expect(world.nodes[2].engine.kernel.snapshotsRead > 0)
         for i in 0..<3 {
             let held = world.messageIDs(i, as: "o", limit: 100_000)
             #expect(
@@ -176,7 +176,7 @@ struct ChatFaultTests {
             #expect(world.unread(i, "o") == 99)
             #expect(
                 world.nodes[i].core[Chats.self].index.messageCount <= 2
-                    * world.nodes[i].engine.cluster.log.heldEntries
+                    * world.nodes[i].engine.kernel.cluster.log.heldEntries
                     + 4_097)
         }
         #expect(Set((0..<3).map { world.chats($0, .get("/api/chats/c")).text }).count == 1)

@@ -120,7 +120,7 @@ struct ChatIdentityTests {
         world.run(milliseconds: 500)
         for i in 0..<3 {
             #expect(world.chats(i, .get("/api/chats")).list.isEmpty)
-            #expect(world.nodes[i].engine.documents.names(prefix: "chat").isEmpty)
+            #expect(world.nodes[i].engine.kernel.documents.names(prefix: "chat").isEmpty)
         }
     }
 

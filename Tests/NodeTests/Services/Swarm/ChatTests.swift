@@ -50,7 +50,7 @@ struct ChatTests {
         #expect(told.count == 1 && told[0]["type"] as? String == "ChatCreated")
         #expect(told[0]["chat_id"] as? String == "a/b" && told[0]["created_by"] as? String == "ada")
         #expect(told[0]["participants"] as? [String] == ["bob", "ada"] && told[0]["chat_type"] as? String == "group")
-        #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
+        #expect(world.nodes[1].engine.kernel.documents.hash == world.nodes[0].engine.kernel.documents.hash)
     }
 
     @Test("are refused if they are invalid, with the field and the reason")
@@ -169,7 +169,7 @@ struct ChatTests {
         #expect(chat["acting_admin"] as? String == "b", "the guest has been here longer")
         #expect(world.rights() == ["a": "member", "b": "admin", "c": "guest"])
         #expect(
-            world.nodes[0].engine.documents.value(of: "role/b", in: "chat/\(world.chatKey())").map {
+            world.nodes[0].engine.kernel.documents.value(of: "role/b", in: "chat/\(world.chatKey())").map {
                 String(decoding: $0, as: UTF8.self)
             }
                 == "\"member\"")

@@ -23,9 +23,9 @@ extension NodeWorld {
         now = now.advanced(milliseconds: ms)
         defer { deliver() }
         return nodes.indices.map { i in
-            let before = nodes[i].engine.meter.total
+            let before = nodes[i].engine.kernel.meter.total
             feed(.tick, [], to: i)
-            return nodes[i].engine.meter.total - before
+            return nodes[i].engine.kernel.meter.total - before
         }.max() ?? 0
     }
 }
@@ -69,11 +69,12 @@ struct TurnLimitTests {
         let input = #"{"text":"\#(String(repeating: "x", count: 50_000))","list":\#(list(2_000))}"#
         _ = world.run(#"{"id":"e","input":\#(input),"steps":[{"id":"a",\#(step)}]}"#)
         for _ in 0..<3 { world.turn() }
-        let (execution, written) = (world.execution("e").object, world.nodes[0].engine.ownHead)
+        let (execution, written) = (world.execution("e").object, world.nodes[0].engine.kernel.ownHead)
         #expect(execution["status"] as? String == "failed")
         #expect((execution["error"] as? [String: String])?["message"]?.contains(error) == true)
         world.turn(afterMs: 5_000)
-        #expect(world.nodes[0].engine.ownHead == written && world.lines[0].allSatisfy { !$0.contains("execution") })
+        #expect(
+            world.nodes[0].engine.kernel.ownHead == written && world.lines[0].allSatisfy { !$0.contains("execution") })
     }
 
     @Test("A tree of executions is refused where it would exceed its allowance")
@@ -126,7 +127,7 @@ struct QuarantineTests {
         _ = world.run(Self.pause)
         world.deliver()
         for (i, count) in deaths.enumerated() {
-            world.nodes[i].core.engine.settings.deaths = (0..<count).map {
+            world.nodes[i].core.engine.kernel.settings.deaths = (0..<count).map {
                 CrashRecord(id: UInt64(10 * i + $0), document: "execution/e")
             }
             world.nodes[i].core.engine.noteEverything()
@@ -139,7 +140,7 @@ struct QuarantineTests {
     func marks() {
         var world = NodeWorld(clocksAheadMs: [0])
         let marker = Marker()
-        world.nodes[0].core.engine.settings.marker = marker
+        world.nodes[0].core.engine.kernel.settings.marker = marker
         _ = world.run(Self.pause)
         #expect(marker.marked.contains("execution/e") && marker.current == nil)
     }
@@ -177,6 +178,7 @@ struct QuarantineTests {
         var world = world(deaths: [1, 1])
         #expect(world.send(1, .post("/api/quarantine/delete"), Self.document).status == 204)
         world.deliver()
-        #expect(world.nodes.allSatisfy { $0.engine.documents.count == 0 && $0.engine.quarantined.isEmpty })
+        #expect(
+            world.nodes.allSatisfy { $0.engine.kernel.documents.count == 0 && $0.engine.kernel.quarantined.isEmpty })
     }
 }

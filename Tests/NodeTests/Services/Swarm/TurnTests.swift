@@ -109,7 +109,7 @@ struct TurnTests {
                 "speaker_requested ada", "speaker_granted ada", "speaker_requested bob", "speaker_released ada",
                 "speaker_granted bob", "speaker_revoked bob",
             ])
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("If turns are required, no member speaks without one; guests never speak")
@@ -157,10 +157,10 @@ struct TurnTests {
         let token = try #require(world.turn(node, request, as: "ada").object["token"] as? Int)
         var statuses: [UInt16] = []
         let costs = (0..<301).map { _ in
-            let before = world.nodes[node].engine.meter.total
+            let before = world.nodes[node].engine.kernel.meter.total
             let body = "{\"from\":\"ada\",\"content\":\"hi\",\"token\":\(token)}"
             statuses.append(world.send(node, .post("/api/chats/c/messages"), body).status)
-            return world.nodes[node].engine.meter.total - before
+            return world.nodes[node].engine.kernel.meter.total - before
         }
         #expect(statuses == Array(repeating: 201, count: 300) + [409])
         #expect(costs[250] < 2 * costs[10])
@@ -247,7 +247,7 @@ struct TurnTests {
                 ])
             #expect(world.send(i, .delete("/api/chats/c"), by: "ada").status < 300)
             world.deliver()
-            for j in 0..<3 { #expect(world.nodes[j].engine.documents.names(prefix: "turn/").isEmpty) }
+            for j in 0..<3 { #expect(world.nodes[j].engine.kernel.documents.names(prefix: "turn/").isEmpty) }
             #expect((0..<3).compactMap { world.metric($0, "turns_active") }.reduce(0, +) == 0)
         }
     }
@@ -272,7 +272,7 @@ struct TurnTests {
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 { #expect(world.speaker(i) == nil) }
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("If both sides of a partition grant, the higher token wins afterwards, and the other is visibly revoked")
@@ -297,7 +297,7 @@ struct TurnTests {
         }
         let healed = world.send(0, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_grant") && healed.contains("bob, cyd"), "\(healed)")
-        #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
+        #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
     }
 
     @Test("With strict turns the minority side refuses and gives the counts, and the majority continues")

@@ -99,14 +99,14 @@ struct BacklogTests {
         var world = newWorld()
         backlog.add(count, to: &world)
         world.run(milliseconds: 100)
-        let before = world.nodes[0].engine.meter.total
+        let before = world.nodes[0].engine.kernel.meter.total
         world.end("claimed", "complete", world.postAndClaim("claimed"))
         #expect(world.postTask(0, id: "pushed", #""skills_required":["sql"]"#).status == 201)
         world.completePushed()
         world.accepted(.post("/api/executions?wait_ms=0"), #"{"id":"e","steps":[{"id":"a","capability":"sql"}]}"#)
         world.completePushed()
         world.accepted(.patch("/api/agents/bob"), #"{"status":"busy"}"#)
-        let steps = world.nodes[0].engine.meter.total - before
+        let steps = world.nodes[0].engine.kernel.meter.total - before
         #expect(world.pushed.map(\.id) == ["pushed", "e:a"])
         #expect(world.send(0, .get("/api/executions/e")).object["status"] as? String == "completed")
         return steps
@@ -127,10 +127,10 @@ struct BacklogTests {
                 let terms = #""assigned_to":["ada","other\#(number)"],"priority":\#(number % 2)"#
                 #expect(world.postTask(0, id: "t\(number + 10)", terms).status == 201)
             }
-            let before = world.nodes[0].engine.meter.total
+            let before = world.nodes[0].engine.kernel.meter.total
             for _ in 0..<2 { world.completePushed() }
             #expect(world.pushed.map(\.id) == ["t10", "t11", "t13"])
-            return world.nodes[0].engine.meter.total - before
+            return world.nodes[0].engine.kernel.meter.total - before
         }
         #expect(steps(queues: 45) < steps(queues: 5) + 100)
     }

@@ -51,9 +51,10 @@ struct FinishedExecutionTests {
     }
 
     private func hasMoved(_ id: String = "e", at i: Int = 0) -> Bool {
-        world.nodes[i].engine.documents.fields(of: "execution/\(id)").map { MovedDetails.isBookkeeping($0.name) } == [
-            true
-        ]
+        world.nodes[i].engine.kernel.documents.fields(of: "execution/\(id)").map { MovedDetails.isBookkeeping($0.name) }
+            == [
+                true
+            ]
     }
 
     @Test("A list up to a time skips later executions, but not one whose stamp is ahead of its start")
@@ -175,7 +176,7 @@ struct FinishedExecutionTests {
         try send(.post("/api/tasks/t/complete"), #"{\#(holder),"result":1}"#)
         // The call is due after 60 s, and is deleted once that time is settled, some 20 s later.
         world.run(milliseconds: 65_000)
-        #expect(world.nodes[0].engine.documents.fieldCount(of: "task/t") == 1)
+        #expect(world.nodes[0].engine.kernel.documents.fieldCount(of: "task/t") == 1)
         world.put("task/t", [.set(field: "late", value: Array("1".utf8))], at: 0)
         #expect(world.metric(0, "executions_bytes") != 0)
         world.run(milliseconds: 25_000)

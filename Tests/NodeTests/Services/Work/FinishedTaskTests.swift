@@ -29,7 +29,7 @@ extension NodeWorld {
     }
 
     fileprivate func hasMoved(_ id: String = "t", at i: Int = 0) -> Bool {
-        nodes[i].engine.documents.fields(of: "task/\(id)").map { MovedDetails.isBookkeeping($0.name) } == [true]
+        nodes[i].engine.kernel.documents.fields(of: "task/\(id)").map { MovedDetails.isBookkeeping($0.name) } == [true]
     }
 
     fileprivate mutating func readTask(at i: Int = 0) -> TestResponse { taskResponse(i, .get("/api/tasks/t")) }
@@ -146,7 +146,7 @@ struct FinishedTaskTests {
         for i in 0..<3 {
             let response = world.readTask(at: i)
             #expect(isPostedAgain ? response.object["status"] as? String == "open" : response.status == 404)
-            #expect(world.nodes[i].engine.documents.fields(of: "task/t", prefix: MovedDetails.prefix).isEmpty)
+            #expect(world.nodes[i].engine.kernel.documents.fields(of: "task/t", prefix: MovedDetails.prefix).isEmpty)
         }
     }
 
@@ -184,7 +184,7 @@ struct FinishedTaskTests {
         world.cutOff = [2]
         world.run(milliseconds: 90_000)
         #expect(world.hasMoved())
-        #expect(world.nodes[0].engine.counters.compactedEarly == 0)
+        #expect(world.nodes[0].engine.kernel.counters.compactedEarly == 0)
         world.cutOff = []
         world.run(milliseconds: 40_000)
         for i in 0..<3 { #expect(world.readTask(at: i).status == 404) }

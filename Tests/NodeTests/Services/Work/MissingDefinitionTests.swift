@@ -11,7 +11,9 @@ import Testing
 struct MissingDefinitionTests {
     private var world = NodeWorld.linked(2)
 
-    private var versions: [DocumentMap.Field] { world.nodes[0].engine.documents.fields(of: "workflow/w", prefix: "v/") }
+    private var versions: [DocumentMap.Field] {
+        world.nodes[0].engine.kernel.documents.fields(of: "workflow/w", prefix: "v/")
+    }
 
     private mutating func define(version: Int, at node: Int = 0) {
         let definition = #"{"steps":[{"id":"s","agent_id":"ada","input":"v\#(version)"}]}"#

@@ -96,7 +96,7 @@ struct OutdatedRunTests {
         for _ in 0..<ScheduleHistory.maximumChanges / 2 {
             for verb in ["pause", "resume"] { _ = world.send(0, .post("/api/schedules/s/\(verb)")) }
         }
-        let changes = world.nodes[0].engine.documents.fields(of: "schedule-history/s", prefix: "change/")
+        let changes = world.nodes[0].engine.kernel.documents.fields(of: "schedule-history/s", prefix: "change/")
         #expect(changes.count == ScheduleHistory.maximumChanges)
         #expect(!changes.contains { (try? JSONValue($0.value))?["kind"] == "created" })
     }

@@ -184,7 +184,7 @@ struct PermitTests {
     mutating func sameID(changed: Int) {
         world.run(milliseconds: 6_000)
         for node in 0..<3 where changed >> node & 1 == 1 {
-            world.nodes[node].core.engine.notifications.occurrences.append(.membersChanged)
+            world.nodes[node].core.engine.kernel.notifications.occurrences.append(.membersChanged)
             _ = world.send(node, .get("/health"))
         }
         for node in 0..<3 {
@@ -206,10 +206,14 @@ struct PermitTests {
     @Test("A node whose loop is late after its start keeps looking for its peers before it grants anything")
     func lateStart() {
         let node = NodeWorld(clocksAheadMs: [0], profile: .fast).nodes[0]
-        let end = node.engine.settledAt
-        node.core.engine.staleness = Staleness(until: end, isStale: true)
-        node.core.engine.wakes.tickDue = end
-        node.core.engine.noteStall(now: end.advanced(milliseconds: 50))
+        let end = node.engine.kernel.settledAt
+        node.core.engine.staleness = Staleness(until: end)
+        node.core.engine.kernel.conditions.isStale = true
+        node.core.engine.kernel.wakes.tickDue = end
+        func stall(_ engine: inout Engine) {
+            engine.staleness.noteStall(now: end.advanced(milliseconds: 50), &engine.kernel)
+        }
+        stall(&node.core.engine)
         let until = node.engine.staleness.until
         #expect(until == end.advanced(milliseconds: 350))
     }

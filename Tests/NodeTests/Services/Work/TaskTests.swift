@@ -115,11 +115,16 @@ struct TaskTests {
         }
         let recovering = Recovering(
             blocked: [], ends: VersionVector(), needsPeer: true, until: world.now.advanced(milliseconds: 1 << 40))
-        for i in 0..<3 { world.tamper(i) { $0.engine.recovering = recovering } }
+        func setRecovering(_ isOn: Bool, _ engine: inout Engine) {
+            (engine.transfers, engine.kernel.conditions.recovery) = (SnapshotTransfers(), (false, false))
+            if isOn { engine.transfers.begin(recovering, &engine.kernel) }
+            engine.kernel.cluster.isRecovering = false
+        }
+        for i in 0..<3 { world.tamper(i) { setRecovering(true, &$0.engine) } }
         world.cutOff = []
         world.run(milliseconds: 20_000)
         #expect(revoked() == [])
-        for i in 0..<3 { world.tamper(i) { $0.engine.recovering = nil } }
+        for i in 0..<3 { world.tamper(i) { setRecovering(false, &$0.engine) } }
         world.run(milliseconds: 5_000)
         #expect(revoked().count == 1)
     }

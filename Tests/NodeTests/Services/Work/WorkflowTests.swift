@@ -261,7 +261,7 @@ struct RestartedWorkerTests {
         )
         connect(at: 0)
         #expect([0, 1].map(tasks) == [0, 1])
-        let peer = world.nodes[1].engine.replica
+        let peer = world.nodes[1].engine.kernel.replica
         world.act(0) { core, reaction in core.engine.linked(peer, nonce: 1, &reaction) }
         #expect(tasks(at: 0) == 1)
     }

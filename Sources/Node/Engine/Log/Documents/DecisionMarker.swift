@@ -12,14 +12,6 @@ package protocol DecisionMarker: AnyObject, Sendable {
     func end()
 }
 
-extension Transaction {
-    /// Records a document in the node's `DecisionMarker`, so that a crash can be attributed to it.
-    package func beginDeciding(_ document: @autoclosure () -> String) {
-        guard let marker = settings.marker, case let name = document() else { return }
-        marker.begin(name, version: documents.version(of: name) ?? 0)
-    }
-}
-
 /// A crash of the process while a service was processing a document.
 package struct CrashRecord: Hashable, Sendable {
     /// A random id, so that a crash is counted once even if it is reported several times.

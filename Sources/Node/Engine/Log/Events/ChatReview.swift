@@ -1,4 +1,5 @@
 import CRDT
+import Gossip
 import JSON
 
 /// The bus events with which a chat's processor reviews a message: the node's request, and the replies to it.
@@ -19,19 +20,19 @@ package enum ChatReview {
     }
 
     /// The id of the request to which a topic, given as canonical text, carries the replies; nil for other topics.
-    @inline(__always) fileprivate static func request(ofReplyTopic topic: RawSpan) -> UUID? {
+    @inline(__always) static func request(ofReplyTopic topic: RawSpan) -> UUID? {
         guard topic.byteCount == replyPrefixText.utf8.count + idBytes,
             topic.extracting(0..<replyPrefix.count).isEqual(to: replyPrefix)
         else { return nil }
         return UUID(topic.extracting(replyPrefix.count..<topic.byteCount))
     }
 
-    @inline(__always) fileprivate static func isRequest(responseTopic: JSONScanner.Value?, _ json: RawSpan) -> Bool {
+    @inline(__always) static func isRequest(responseTopic: JSONScanner.Value?, _ json: RawSpan) -> Bool {
         guard let topic = responseTopic, topic.kind == .string else { return false }
         return JSONText.withCanonical(topic, json) { request(ofReplyTopic: $0) != nil }
     }
 
-    @inline(__always) fileprivate static func isRequest(_ event: EventView, _ json: RawSpan) -> Bool {
+    @inline(__always) static func isRequest(_ event: EventView, _ json: RawSpan) -> Bool {
         guard event.typeText.count == requestType.utf8.count,
             json.extracting(event.typeText).isEqual(to: requestTypeText)
         else { return false }
@@ -60,49 +61,5 @@ extension EventView {
     @inline(__always) package func isChatReview(_ json: RawSpan) -> Bool {
         kind == .bus
             && (ChatReview.isRequest(self, json) || ChatReview.request(ofReplyTopic: json.extracting(address)) != nil)
-    }
-}
-
-extension Grants {
-    /// Whether the caller may act as one of these agents, which are given as canonical text.
-    package func allowsActing(asAnyOf agents: [[UInt8]]) -> Bool {
-        agents.contains { allows(.act, .agent, $0.span.bytes) }
-    }
-}
-
-extension Engine {
-    /// Refuses a client's event that poses as the request of a `ChatReview`, or replies to one without being a reviewer.
-    ///
-    /// The node that waits for the reply cannot check this, because the log does not record who is an operator.
-    func checkIsNoForgedReview(_ draft: BusDraft, _ bytes: RawSpan) throws(NodeError) {
-        let id = JSONText.withCanonical(draft.topic, bytes) { ChatReview.request(ofReplyTopic: $0) }
-        guard id != nil || ChatReview.isRequest(responseTopic: draft.responseTopic, bytes) else { return }
-        let caller = currentRequest.caller
-        if caller.isOperator, !caller.isNode { return }
-        guard let id else {
-            throw .invalid(
-                field: "response_topic", "this topic is for the replies of a chat's processor; choose another")
-        }
-        guard let reviewers = reviewers(ofRequest: id) else {
-            throw .conflict(
-                "this node has no chat message \(id.text) to review; reply at the node from which you have received it")
-        }
-        guard reviewers.contains(JSONText.canonical(draft.source, bytes)) else {
-            throw .forbidden(
-                "\(JSONText.text(draft.source, bytes).shown) is not the processor of this chat; the chat's owner can "
-                    + "name it in processor.agent_id")
-        }
-    }
-
-    /// Nil if this node has no such request in memory.
-    private func reviewers(ofRequest id: UUID) -> [[UInt8]]? {
-        for position in index.positions(withID: id) where holds(position) {
-            let reviewers = readEvent(at: position) { json -> [[UInt8]]? in
-                guard let view = EventView(json), ChatReview.isRequest(view, json) else { return nil }
-                return ChatReview.reviewers(of: json)
-            }
-            if let reviewers { return reviewers }
-        }
-        return nil
     }
 }

@@ -51,10 +51,3 @@ extension EventDraft {
         return EventKey(id, addressHash: withNames(bytes) { address, _ in EventKey.hash(Self.kind, address) })
     }
 }
-
-extension ArchivedEvent {
-    package var key: EventKey {
-        let json = json
-        return EventKey(view, json.span.bytes)
-    }
-}

@@ -33,16 +33,6 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         }
     }
 
-    /// The kind of grant that covers the addresses of such events.
-    var grantKind: Grant.Kind {
-        switch self {
-        case .semp: .scope
-        case .bus: .topic
-        case .message: .agent
-        case .chat: .chat
-        }
-    }
-
     /// Whether the service selects the recipients and delivers the event on their channels. Other kinds use filters.
     package var isForMembers: Bool { self == .chat }
 

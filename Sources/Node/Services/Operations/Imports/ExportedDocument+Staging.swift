@@ -6,7 +6,7 @@ import ServiceKit
 /// Writes a task or an execution in two phases, because peers apply a request above `Cluster.maximumRequestBytes` in parts.
 ///
 /// No reader sees the fields of a document that was not created. So the fields are *staged* first, and a small request
-/// then creates all documents of the item. If that never follows, `Engine.removeOrphans` deletes the fields.
+/// then creates all documents of the item. If that never follows, `Engine.sweep` deletes the fields.
 extension ExportedDocument {
     /// The field that has the stamp of the creation, and thereby its original time.
     private static let creationField = "staged"
