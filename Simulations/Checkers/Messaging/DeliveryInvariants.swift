@@ -21,8 +21,8 @@ struct DeliveryInvariants {
     var expiredIDs = 0
     /// The places of the events that `BlobClient` may have erased, purged, or deleted with their item.
     var deletable: Set<Int> = []
-    /// The item of each event on `hypha.tasks` and of each change with a context value, by place.
-    private var items: [Int: Item] = [:]
+    /// The items of each event on `hypha.tasks` and of each event that shows context values, by place.
+    private var items: [Int: Set<Item>] = [:]
     /// The items whose deletion a client has requested.
     private var deletedItems: Set<Item> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
@@ -147,20 +147,20 @@ struct DeliveryInvariants {
         return nil
     }
 
-    /// Notes an event of a task, or a change with a value of a context key.
+    /// Notes an event of a task, or one that shows a value of a context key.
     mutating func noteEvent(at place: Int, of item: Item) {
-        items[place] = item
+        items[place, default: []].insert(item)
         if deletedItems.contains(item) { deletable.insert(place) }
     }
 
     /// An item's events are deleted with it.
     mutating func noteDeletion(of item: Item) {
         deletedItems.insert(item)
-        deletable.formUnion(items.filter { $0.value == item }.keys)
+        deletable.formUnion(items.filter { $0.value.contains(item) }.keys)
     }
 
     /// Whether an event may have been deleted with its item, so that a client that reads the log later misses it.
-    func isOfDeletedItem(_ place: Int) -> Bool { items[place].map(deletedItems.contains) ?? false }
+    func isOfDeletedItem(_ place: Int) -> Bool { items[place]?.isDisjoint(with: deletedItems) == false }
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
     /// when the session was already closed, and retention has dropped it since. Or the node has read its deletion first.

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Opens and closes the sessions of subscribers, and checks the events that they receive.
@@ -164,6 +165,13 @@ extension Cluster {
         if topic.hasPrefix("hypha.context."), let change = event["data"], change["erased"] == nil,
             let key = change["key"]?.text, let namespace = change["namespace"]?.text
         {
+            deliveries.noteEvent(at: place, of: .key(key, namespace: namespace))
+        }
+        for conflict in topic == "hypha.cluster" ? event["data"]?["conflicts"]?.array ?? [] : [] {
+            guard let namespace = conflict["subject"]?.text?.dropping(prefix: "context/"),
+                let key = conflict["detail"]?.text?.dropping(prefix: "key/"),
+                !["removed", "erased"].contains(conflict["kept"]?.text)
+            else { continue }
             deliveries.noteEvent(at: place, of: .key(key, namespace: namespace))
         }
         return place
