@@ -47,10 +47,11 @@ enum Walls {
             "Sync/", "Status/", "Transaction/", "Wiring/",
         ].map { "Engine/" + $0 },
         [
-            "Accounts/", "", "Tasks/State/", "Tasks/Journal/", "Tasks/Output/", "Workflows/Definitions/",
-            "Tasks/Decisions/", "Tasks/Assignment/", "Tasks/Inbox/", "Tasks/Concurrency/", "Workflows/Executions/",
-            "Workflows/Schedules/", "Workflows/Views/", "Workflows/Calls/", "Workflows/Control/", "Workflows/Waits/",
-            "TaskBoard.swift", "Workflows/", "Tasks/",
+            "Accounts/", "", "Tasks/State/", "Tasks/Decisions/", "Tasks/Permits/", "Tasks/Workers/", "TaskBoard.swift",
+            "Workflows/Definitions/", "Workflows/Executions/", "Workflows/Views/", "Workflows/Waits/",
+            "Workflows/Control/", "Workflows/Calls/", "Workflows/Schedules/", "Workflows/Steps/", "Workflows/",
+            "Tasks/Registry/", "Tasks/Concurrency/", "Tasks/Output/", "Tasks/Control/", "Tasks/Assignment/",
+            "Tasks/Commits/", "Tasks/",
         ].map { "Services/Work/" + $0 },
     ]
 

@@ -1,39 +1,10 @@
 import Testing
 
-/// The breaches that are older than their rules, each with the number of its items. Lower a number or delete a row, and
-/// never raise or add one.
-private let known: [String: Int] = [
-    "names later types: Services/Work/": 3,
-    "names later types: Services/Work/Tasks/Assignment/": 3,
-    "names later types: Services/Work/Tasks/Concurrency/": 1,
-    "names later types: Services/Work/Tasks/Decisions/": 2,
-    "names later types: Services/Work/Tasks/Inbox/": 1,
-    "names later types: Services/Work/Tasks/Journal/": 7,
-    "names later types: Services/Work/Tasks/Output/": 1,
-    "names later types: Services/Work/Tasks/State/": 24,
-    "names later types: Services/Work/Workflows/Calls/": 3,
-    "names later types: Services/Work/Workflows/Control/": 2,
-    "names later types: Services/Work/Workflows/Definitions/": 3,
-    "names later types: Services/Work/Workflows/Executions/": 15,
-    "names later types: Services/Work/Workflows/Schedules/": 2,
-    "names later types: Services/Work/Workflows/Views/": 3,
-    "names later types: Services/Work/Workflows/Waits/": 3,
-    "over 100 methods: Execution": 110,
-    "over 100 methods: Queues": 117,
-    "over 100 methods: Tasks": 200,
-    "over 100 methods: Workflows": 268,
-]
-
-@Test("No wall has a new breach, and the list of known ones is exact")
+@Test("No wall has a breach")
 func walls() throws {
-    let found = Walls.breaches(try pages())
-    for breach in found where breach.items.count > known[breach.key, default: 0] {
+    for breach in Walls.breaches(try pages()) {
         let items = breach.items.prefix(20).joined(separator: ", ")
         Issue.record("\(breach.key) (\(breach.items.count): \(items)); \(breach.instead)")
-    }
-    for (key, count) in known {
-        let left = found.first { $0.key == key }?.items.count ?? 0
-        if left < count { Issue.record("\(key) has shrunk to \(left); record that in `known`") }
     }
 }
 

@@ -42,7 +42,7 @@ extension Aethermind {
         },
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent, by its name or id", tag: tag,
-            needs: [.start(Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started,
+            needs: [.start(Definitions.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started,
             audit: .exempt(.work)
         ) { (workflows: inout Workflows, request: AgentRun, tx) -> Response<ExecutionView> in
             try workflows.run(request.run, metadata: request.context, &tx)
@@ -154,7 +154,7 @@ private struct RunnableAgent: JSONView {
 
     static let schemaName: String? = "Agent"
     static let fields: [JSONField<Self>] = [
-        .computed("id", { Workflows.id(of: $0.config.name).text }, .text(bytes: 0...Int.max, format: "uuid")),
+        .computed("id", { Executions.id(of: $0.config.name).text }, .text(bytes: 0...Int.max, format: "uuid")),
         .computed("name", \.config.name, .anyName), .computed("model", \.config.settings.model, .anyName),
         .computed("status", { $0.isBusy ? "running" : "idle" }, .oneOf(["idle", "running"])),
         .computed("config", \.config.merged, .object, "The settings, with the names that they have in a request."),

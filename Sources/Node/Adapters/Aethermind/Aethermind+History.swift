@@ -32,13 +32,13 @@ extension Aethermind {
             .get, "/api/executions/{id}/trace", "Get an execution's trace", tag: tag, needs: [.use(.task)],
             statuses: [404: "There is no such execution."]
         ) { (workflows: inout Workflows, execution: ExecutionPath, tx) -> Response<TraceTree> in
-            .ok(try workflows.trace(execution.id, for: tx.caller, tx))
+            .ok(try Traces.trace(execution.id, for: tx.caller, &workflows.executions, tx))
         },
         Route(
             .get, "/api/executions/agent/{agent_id}", "List an agent's executions, newest first", tag: tag,
             needs: [.use(.task)]
         ) { (workflows: inout Workflows, request: AgentExecutions, tx) -> Response<[ExecutionView]> in
-            var query = Workflows.ExecutionQuery()
+            var query = ExecutionQuery()
             (query.agent, query.page) = (try workflows.name(of: request.agent, tx), request.page)
             return try workflows.list(query, tx)
         },
@@ -53,7 +53,7 @@ extension Aethermind {
             (workflows: inout Workflows, request: CostRequest, tx) -> Response<[CallCost]> in
             var query = request.query
             query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
-            return try workflows.costs(query, tx)
+            return try Costs.costs(query, &workflows.executions, tx)
         },
     ]
 

@@ -71,7 +71,7 @@ extension Aethermind {
         let topic = tx.events.read(at: event.position, for: .node) {
             Name(canonical: $0.extracting(event.view.address))
         }
-        guard let topic, [Workflows.executionTopic, Workflows.logTopic].contains(where: topic.text.hasPrefix) else {
+        guard let topic, [Executions.executionTopic, Executions.logTopic].contains(where: topic.text.hasPrefix) else {
             return
         }
         unsent.append(event.position)
@@ -134,8 +134,9 @@ extension Aethermind {
     }
 
     private mutating func broadcastStarts(in id: Name, _ tx: inout Transaction) {
-        guard !tx.reading(Workflows.self, { $0.hasEnded(id) }),
-            let execution = try? tx.with(Workflows.self, { try $0.view(of: id, for: .node, $1).json }),
+        guard !tx.reading(Workflows.self, { $0.executions.hasEnded(id) }),
+            let execution = try? tx.with(
+                Workflows.self, { try ExecutionViews.view(of: id, for: .node, &$0.executions, $1).json }),
             execution["completed_at"] ?? .null == .null
         else { return started[id] = nil }
         for step in execution["steps"]?.elements ?? [] where step["status"] == "running" {
@@ -167,7 +168,7 @@ extension Aethermind {
     ) {
         for type in ["status", event] {
             let data: JSONValue = [
-                "type": .string("agent:\(type)"), "timestamp": time, "agentId": .name(Workflows.id(of: Name(agent))),
+                "type": .string("agent:\(type)"), "timestamp": time, "agentId": .name(Executions.id(of: Name(agent))),
                 "executionId": .name(execution), "data": details.overwritten(by: ["status": .string(status)]),
             ]
             broadcast("agent:event", data, at: time, &tx)
@@ -198,19 +199,26 @@ extension Aethermind {
     private static func message(
         for event: JSONValue, _ workflows: inout Workflows, _ tx: borrowing Transaction
     ) throws -> (type: String, data: JSONValue)? {
-        if event["topic"]?.string?.hasPrefix(Workflows.logTopic) == true {
+        if event["topic"]?.string?.hasPrefix(Executions.logTopic) == true {
             return ("log", spelling.convert(LoggedLine(event)))
         }
         guard let data = event["data"], let id = data["execution_id"]?.string.map({ Name($0) }) else { return nil }
         switch event["type"]?.string {
-        case "started": return ("workflow:started", spelling.convert(try workflows.view(of: id, for: .node, tx)))
+        case "started":
+            return (
+                "workflow:started",
+                spelling.convert(try ExecutionViews.view(of: id, for: .node, &workflows.executions, tx))
+            )
 
         case "ended":
-            guard case .object(var fields) = spelling.convert(try workflows.view(of: id, for: .node, tx)) else {
+            guard
+                case .object(var fields) = spelling.convert(
+                    try ExecutionViews.view(of: id, for: .node, &workflows.executions, tx))
+            else {
                 return nil
             }
             do throws(NodeError) {
-                fields.append(("trace", spelling.convert(try workflows.trace(id, for: .node, tx))))
+                fields.append(("trace", spelling.convert(try Traces.trace(id, for: .node, &workflows.executions, tx))))
             } catch {
                 if error == .blobIsSlow { throw error }
             }

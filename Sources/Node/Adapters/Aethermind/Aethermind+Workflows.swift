@@ -8,7 +8,7 @@ extension Aethermind {
     static let workflowRoutes: [Route<Workflows>] = [
         Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.use(.task)]) {
             (workflows: inout Workflows, page: CompletePage, tx) in
-            try workflows.definitions(page.page, tx, as: Listed.init)
+            try workflows.executions.definitions.list(page.page, tx, as: Listed.init)
         },
         Route(
             .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.define()], statuses: Workflows.defined,
@@ -19,20 +19,20 @@ extension Aethermind {
             for at in new.steps.indices {
                 new.steps[at].agent = try new.steps[at].agent.map { try workflows.name(of: Name($0), tx).text }
             }
-            return try workflows.define(new.name, new.definition, &tx)
+            return try WorkflowVersions.define(new.name, new.definition, &workflows.executions, &tx)
         },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution", tag: tag,
             needs: [.use(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."],
             audit: .exempt(.readOnly)
         ) { (workflows: inout Workflows, request: EstimateRequest, tx) in
-            .ok(try CostEstimate(request.name, &workflows, tx))
+            .ok(try CostEstimate(request.name, &workflows.executions, tx))
         },
     ]
 }
 
 private struct Listed: JSONView {
-    let definition: Workflows.NamedDefinition
+    let definition: Definitions.NamedDefinition
 
     static let fields: [JSONField<Self>] = [
         .computed("name", \.definition.name, .name), .computed("definition", \.definition, .record),

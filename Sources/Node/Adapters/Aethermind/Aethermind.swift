@@ -40,7 +40,7 @@ package struct Aethermind: Service, ~Copyable {
         choices: ["Execution.status": ["running", "completed", "failed", "timeout"]])
 
     @Sendable private static func agentID(_ name: JSONValue) -> JSONValue {
-        name.string.map { .name(Workflows.id(of: Name($0))) } ?? name
+        name.string.map { .name(Executions.id(of: Name($0))) } ?? name
     }
 
     /// Aethermind has fewer statuses, and each of its `stepResults` is the result of running one agent.
@@ -67,7 +67,7 @@ package struct Aethermind: Service, ~Copyable {
         // Only the result of a single agent has the status `timeout`.
         let (deadline, end) = (execution["deadlineAt"]?.string, execution["completedAt"]?.string)
         let isTimeout =
-            execution["status"] == "failed" && execution["workflowName"] == .name(Workflows.unnamed)
+            execution["status"] == "failed" && execution["workflowName"] == .name(Definitions.unnamed)
             && deadline.map { $0 <= end ?? "" } == true
         return execution.overwritten(
             by: .members([

@@ -28,9 +28,6 @@ extension WorkID {
     func isMoved(_ tx: borrowing Transaction) -> Bool {
         tx.documents.fieldCount(of: document) == 1 && (try? MovedDetails(of: document, tx)) != nil
     }
-
-    /// Whether it holds or awaits a concurrency key or an agent's slot.
-    func hasPermit(_ tx: borrowing Transaction) -> Bool { Permits.exist(for: document, tx) }
 }
 
 extension Name {

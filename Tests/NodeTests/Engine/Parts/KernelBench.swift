@@ -60,7 +60,7 @@ final class KernelBench {
             let bytes = request.span.bytes
             let draft = try intake.busDraft(BusFields(bytes, isStored: true), bytes, kernel)
             let (view, stamp) = intake.render(
-                draft, bytes, id: kernel.newID(), patterns: [], Learning(SignalState(decay: 1)), &quotas, &kernel,
+                draft, bytes, id: kernel.newID(), patterns: [], Learning(SignalState(decay: 0.95)), &quotas, &kernel,
                 reaction)
             let json = kernel.scratch
             let position = kernel.write(.busEvent, time: stamp.time, body: json.span.bytes, by: nil, &reaction)

@@ -65,7 +65,7 @@ struct RequestPartTests {
         var quotas = QuotaState()
         func status() -> UInt16? {
             bench.refusal { kernel, _ in
-                try quotas.checkMemory(isEnding: false, Learning(SignalState(decay: 1)), kernel)
+                try quotas.checkMemory(isEnding: false, Learning(SignalState(decay: 0.95)), kernel)
             }?.status
         }
         #expect(status() == nil)

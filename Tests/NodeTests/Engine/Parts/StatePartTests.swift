@@ -29,7 +29,7 @@ struct StatePartTests {
 
     @Test("A new event updates the signal that it names")
     func learning() throws {
-        var (learning, intake, quotas) = (Learning(SignalState(decay: 1)), EventIntake(), QuotaState())
+        var (learning, intake, quotas) = (Learning(SignalState(decay: 0.95)), EventIntake(), QuotaState())
         let request = Array(
             #"{"type":"test","scope":"s","trace_id":"t","agent_id":"ada","payload":{"pattern":"p"}}"#.utf8)
         try bench.step { kernel, reaction in
@@ -65,7 +65,9 @@ struct StatePartTests {
         var store = StoreState()
         let history = History(hasArchive: false)
         func problem(missing path: String?) -> HealthProblem? {
-            bench.step { store.receive(disk: .fileMissing(path), Learning(SignalState(decay: 1)), history, &$0, &$1) }
+            bench.step {
+                store.receive(disk: .fileMissing(path), Learning(SignalState(decay: 0.95)), history, &$0, &$1)
+            }
             return bench.step { kernel, _ in
                 HealthMonitor().firstProblem(
                     SnapshotTransfers(), JoinProgress(), store, history, BlobStore(hasFiles: false, seed: 1), kernel)

@@ -471,7 +471,7 @@ struct GroupWeatherTests {
             #expect(group["pending"] as? Int == 0, "node \(node)")
             #expect(group["in_flight"] as? Int == 0, "node \(node)")
             #expect(it.world.metric(node, "group_held") == 0)
-            #expect(it.world.nodes[node].core[Queues.self].groups["g"]?.backlog == nil)
+            #expect(it.world.nodes[node].core[Queues.self].table.groups["g"]?.backlog == nil)
         }
     }
 }

@@ -40,14 +40,14 @@ struct TurnLimitTests {
         _ = world.send(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
             #"{"input":\#(list(600)),"steps":[{"id":"each","for_each":"input","workflow":"child","input":1}]}"#)
-        for _ in 0..<5 where world.nodes[0].core[Workflows.self].documents.backlog == nil { world.turn() }
-        #expect(world.nodes[0].core[Workflows.self].documents.backlog != nil)
+        for _ in 0..<5 where world.nodes[0].core[Workflows.self].executions.documents.backlog == nil { world.turn() }
+        #expect(world.nodes[0].core[Workflows.self].executions.documents.backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
         let request = Request.get("/api/executions?workflow=other&limit=9")
         #expect(world.feed(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
         for _ in 0..<30 { #expect(world.turn() < 3 * Meter.backgroundStepsPerTurn) }
         #expect(world.replies[0].filter { $0.request == 9 }.map { $0.response.list.count } == [1])
-        #expect(world.nodes[0].core[Workflows.self].index.all.count == 602)
+        #expect(world.nodes[0].core[Workflows.self].executions.index.all.count == 602)
     }
 
     @Test(
@@ -86,7 +86,7 @@ struct TurnLimitTests {
         _ = world.send(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
-        #expect(world.nodes[0].core[Workflows.self].index.all.count == 3)
+        #expect(world.nodes[0].core[Workflows.self].executions.index.all.count == 3)
         #expect(world.execution("e").text.contains("a tree may have at most 25000 executions"))
     }
 

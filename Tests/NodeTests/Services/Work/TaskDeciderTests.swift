@@ -378,7 +378,7 @@ struct TaskDeciderTests {
     func goneAgents() {
         var desk = Desk("\"max_attempts\":1")
         let seat = ConsumerID(node: bob, session: SessionID(.max - 5))
-        let worker = Workers.Worker(connection: seat, agent: "x", instance: WorkerInstance(text: "first"))
+        let worker = Worker(connection: seat, agent: "x", instance: WorkerInstance(text: "first"))
         #expect(desk.feed(.claim("x", leaseMs: nil, at: worker)) == nil)
         #expect(desk.state.claimed?.seat == seat && desk.state.claimed?.attempt == 1)
         // Renewed by a request, the claim still belongs to the connection.

@@ -255,7 +255,7 @@ package struct SoormaEvents: Service, ~Copyable {
         if let due = presumeDue, due <= tx.now { presume(&queues, &tx) }
         if exchange(&hasDroppedGroups, with: false) {
             counters.idleGroups = queues.expiredCount
-            recentIDs = recentIDs.filter { queues.exists($0.key) }
+            recentIDs = recentIDs.filter { queues.table.exists($0.key) }
             rejoin(&queues, &tx)
         }
         if isLeaving, !hasEventsInFlight { tx.clients.postponeLeaving(to: tx.now, for: Self.self) }

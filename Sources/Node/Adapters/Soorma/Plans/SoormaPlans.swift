@@ -9,12 +9,12 @@ package struct SoormaPlans: Service, ~Copyable {
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/v1/plans/execute", "Run a plan as a workflow",
-            tag: Tag("Soorma: plans", label: "workflows", dialect: dialect), needs: [.start(Workflows.unnamed)],
+            tag: Tag("Soorma: plans", label: "workflows", dialect: dialect), needs: [.start(Definitions.unnamed)],
             traits: Workflows.writesThenWaits, statuses: Workflows.started, audit: .exempt(.work)
         ) { (_, plan: Plan, tx) -> Response<ExecutionView> in
             let definition = WorkflowDefinition(steps: plan.tasks.map(\.step))
             return try tx.with(Workflows.self) {
-                try $0.start(Workflows.unnamed, bringing: definition, plan.start, &$1)
+                try $0.start(Definitions.unnamed, bringing: definition, plan.start, &$1)
             }
         }
     ]

@@ -18,13 +18,13 @@ extension Queues {
                 field: "group", "a connection consumes at most \(Presence.maximumGroups) groups; use another connection"
             )
         }
-        let isNew = !tx.documents.exists(Self.document(name))
+        let isNew = !tx.documents.exists(GroupTable.document(name))
         try open(name, filters[0], command.options, &tx)
         join(session, name, command.options, .byClient, &tx)
         try tx.clients.endDefaultSubscription(of: session)
         // The creator must learn that its group can lose events, even if it has asked for no reply.
-        let dropsUnasked = isNew && command.options.whenFull == nil && groups[name]?.options.whenFull == .drop
-        if tx.call.ref != nil || dropsUnasked { confirmSubscription(session, name, &tx) }
+        let dropsUnasked = isNew && command.options.whenFull == nil && table.groups[name]?.options.whenFull == .drop
+        if tx.call.ref != nil || dropsUnasked { table.confirmSubscription(session, name, &tx) }
         return .sent
     }
 
@@ -56,16 +56,8 @@ extension Queues {
         try open(name, filter, query.options, &tx)
         let session = try tx.clients.openStream(request, agent: query.agent)
         join(session, name, query.options, query.acks == .auto ? .onceSent : .byClient, &tx)
-        confirmSubscription(session, name, &tx)
+        table.confirmSubscription(session, name, &tx)
         return .sent
-    }
-
-    private func confirmSubscription(_ session: SessionID, _ name: String, _ tx: inout Transaction) {
-        guard let whenFull = groups[name]?.options.whenFull else { return }
-        tx.clients.send("subscribed", to: session, ref: tx.call.ref) { out in
-            out.append(member: "group", canonical: JSONText.canonical(name))
-            out.append(member: "when_full", canonical: Array(whenFull.rawValue.utf8))
-        }
     }
 
     private static func confirm(
@@ -97,14 +89,14 @@ extension Queues {
         if filter.kind == .bus { try tx.retention.checkIsStored(filter.address ?? .everything, for: "a queue group") }
         followNodeID(tx)
         if !stale.isEmpty { readGroups(&tx) }
-        if groups[name]?.filter == filter, overrides.whenFull != .drop {
+        if table.groups[name]?.filter == filter, overrides.whenFull != .drop {
             try replaceSponsor(of: name, from: [tx.caller], &tx)
         }
-        guard let group = groups[name] else { return try make(name, filter, overrides, &tx) }
+        guard let group = table.groups[name] else { return try make(name, filter, overrides, &tx) }
         if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
         // The request conflicts with the existing group. The error message reveals the group's filter or options, so
         // first check that the caller may see them.
-        try checkMayChange(name, tx)
+        try table.checkMayChange(name, tx)
         try tx.check(.read, .group, Name(name))
         guard group.filter == filter else {
             let known = String(decoding: group.options.filter, as: UTF8.self)
@@ -137,10 +129,10 @@ extension Queues {
         var since: [UInt8] = []
         QueueGroup.startingPoint(tx).encode(into: &since)
         try tx.put(
-            Self.document(name),
+            GroupTable.document(name),
             [.create, .set(field: "since/\(tx.cluster.myLog)", value: since)] + Self.storing(options, of: name, tx))
         readGroup(name, &tx)
-        guard groups[name] != nil else {
+        guard table.groups[name] != nil else {
             throw .conflict("group \(name) could not be created: a node whose clock is ahead has removed its document")
         }
     }
@@ -149,13 +141,13 @@ extension Queues {
     mutating func setWhenFull(
         _ wanted: RetentionPolicy.WhenFull?, of name: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        var (options, filter) = (try group(name).options, try group(name).filter)
-        let sponsorship = try group(name).sponsorship
+        var (options, filter) = (try table.group(name).options, try table.group(name).filter)
+        let sponsorship = try table.group(name).sponsorship
         let endsSponsorship = sponsorship == .lapsed || sponsorship != .unneeded && tx.caller.isOperator
         guard let wanted, wanted != options.whenFull || endsSponsorship else { return nil }
         try checkIsCreator(of: name, tx)
         options.whenFull = try whenFull(wanted, for: name, filter, tx)
-        let stamp = try tx.put(Self.document(name), Self.storing(options, of: name, tx))
+        let stamp = try tx.put(GroupTable.document(name), Self.storing(options, of: name, tx))
         readGroup(name, &tx)
         return stamp
     }
@@ -176,14 +168,14 @@ extension Queues {
     mutating func receive(
         _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
     ) throws(NodeError) -> Settlement {
-        try checkMayChange(name, tx)
+        try table.checkMayChange(name, tx)
         try checkOwner(of: name, tx)
-        _ = try group(name)
+        _ = try table.group(name)
         var unknown: [UUID] = []
-        let archived = try archivedKeys(of: events.all, in: name, tx)
+        let archived = try table.archivedKeys(of: events.all, in: name, tx)
         for id in events.all {
-            let sent = groups[name]?.consumers.key(of: id)
-            guard let key = sent ?? entry(withID: id, in: name, tx) ?? archived[id]
+            let sent = table.groups[name]?.consumers.key(of: id)
+            guard let key = sent ?? table.entry(withID: id, in: name, tx) ?? archived[id]
             else {
                 unknown.append(id)
                 continue
@@ -192,19 +184,6 @@ extension Queues {
             if delayMs == nil { ackCopies(of: key, id: id, in: name, &tx) }
         }
         return Settlement(isAck: delayMs == nil, known: events.all.count - unknown.count, unknown: unknown)
-    }
-
-    /// The entry that an id names in a group. Nil if several of the group's topics may use the id: only the consumer's
-    /// node can then tell which event is meant.
-    private func entry(withID id: UUID, in name: String, _ tx: borrowing Transaction) -> EntryKey? {
-        var uses = tx.events.uses(of: id)
-        if uses.count > 1, let filter = groups[name]?.filter {
-            uses.removeAll { position in
-                tx.events.read(at: position, for: .node) { json in EventView(json).map { filter.matches($0, json) } }
-                    == false
-            }
-        }
-        return uses.count == 1 ? tx.events.entryKey(at: uses[0]) : nil
     }
 
     /// Like `receive`, but on `/ws`, where only a command with a `ref` or with unknown ids gets a reply.
@@ -248,18 +227,18 @@ extension Queues {
         }
         // No local consumer has the event: a consumer on another node has it, or its deadline has passed. Notify the
         // coordinator.
-        guard !isHere, groups[name]?.decider.isSettled(key) == false else { return }
-        let coordinator = groups[name]?.decider.coordinator(of: key)
-        if delayMs == nil { groups[name]?.consumers.remember(key, coordinator: coordinator ?? key.log) }
+        guard !isHere, table.groups[name]?.decider.isSettled(key) == false else { return }
+        let coordinator = table.groups[name]?.decider.coordinator(of: key)
+        if delayMs == nil { table.groups[name]?.consumers.remember(key, coordinator: coordinator ?? key.log) }
         guard let coordinator else { return }
-        send(delayMs.map { .nack(key, attempt: 0, delayMs: $0) } ?? .ack(key), of: name, to: coordinator)
+        mail.send(delayMs.map { .nack(key, attempt: 0, delayMs: $0) } ?? .ack(key), of: name, to: coordinator, watch)
     }
 
     /// Acknowledges an event that an adapter has sent to a session, unless another consumer has the event by now.
     package mutating func ack(
         _ key: EntryKey, of name: String, by session: SessionID, _ tx: inout Transaction
     ) {
-        guard groups[name]?.consumers.deliveries[key]?.session ?? session == session else { return }
+        guard table.groups[name]?.consumers.deliveries[key]?.session ?? session == session else { return }
         settle(key, of: name, nil, &tx)
     }
 }

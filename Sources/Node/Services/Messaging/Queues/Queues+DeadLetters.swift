@@ -10,8 +10,8 @@ extension Queues {
     mutating func deadLetter(
         _ key: EntryKey, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
-        guard let options = groups[name]?.options,
-            let (failed, identity) = tx.event(key, orCopy: groups[name]?.decider.items[key]?.paged?.event)
+        guard let options = table.groups[name]?.options,
+            let (failed, identity) = tx.event(key, orCopy: table.groups[name]?.decider.items[key]?.paged?.event)
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let (id, topic) = (identity.id, options.deadLetterTopic.canonical)
@@ -61,7 +61,7 @@ extension Queues {
                 guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &tx) }
             }
         }
-        groups[name]?.decider.counters.deadLettered += 1
+        table.groups[name]?.decider.counters.deadLettered += 1
         decide(name, .void(key), &tx)
     }
 
@@ -84,7 +84,7 @@ extension Queues {
     }
 
     private mutating func postpone(_ key: EntryKey, of name: String, ms: UInt64, _ tx: inout Transaction) {
-        decide(name, .received(.nack(key, attempt: 0, delayMs: ms), from: view.me), &tx)
+        decide(name, .received(.nack(key, attempt: 0, delayMs: ms), from: watch.view.me), &tx)
     }
 
     /// The event to embed in a dead letter; null if it does not fit.

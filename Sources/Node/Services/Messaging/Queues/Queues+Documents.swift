@@ -19,12 +19,12 @@ extension Queues {
             let stored = tx.documents.newest(Self.maximumGroups, prefix: prefix).compactMap {
                 $0.dropping(prefix: prefix)
             }
-            keys = Set((stored + groups.keys).map { Name($0) }).sorted()
-            (seenMembers, seenLogs) = (-1, -1)
+            keys = Set((stored + table.groups.keys).map { Name($0) }).sorted()
+            (watch.seenMembers, watch.seenLogs) = (-1, -1)
             // The state was replaced, for example by a snapshot. Its events were never offered to the groups, so rescan
             // the log.
-            for name in groups.keys.sorted() {
-                groups[name]?.backlog = 0
+            for name in table.groups.keys.sorted() {
+                table.groups[name]?.backlog = 0
                 touched.insert(name)
             }
         }
@@ -41,40 +41,41 @@ extension Queues {
         guard case (var options, let filter)? = Self.options(of: name, tx) else { return drop(name, &tx) }
         let sponsorship = sponsorship(of: name, options, filter, tx)
         if sponsorship == .lapsed { options.whenFull = .drop }
-        let (since, progress, spilled) = Self.positions(in: tx.documents.fields(of: Self.document(name)))
+        let (since, progress, spilled) = Self.positions(in: tx.documents.fields(of: GroupTable.document(name)))
         // A group that was deleted and re-created keeps none of its earlier state.
-        if let known = groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
+        if let known = table.groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
             drop(name, &tx)
         }
-        if groups[name] == nil {
-            guard groups.count < Self.maximumGroups else { return counters.ignored += 1 }
+        if table.groups[name] == nil {
+            guard table.groups.count < Self.maximumGroups else { return counters.ignored += 1 }
             add(name, options, filter, &tx)
-        } else if let old = groups[name]?.filter, old != filter {
-            index.remove(old, name)
-            index.insert(filter, name)
+        } else if let old = table.groups[name]?.filter, old != filter {
+            table.index.remove(old, name)
+            table.index.insert(filter, name)
             followedEvents.insert(EventKinds(filter.kind))
         }
-        let hasNewStart = groups[name]?.since != since
-        let hasNewFilter = groups[name]?.filter != filter
-        groups[name]?.since = since
-        groups[name]?.decider.spilled = spilled
-        let pagesMore = updatePaged(name, hasUncheckedEntries: mayHaveSkipped || hasNewStart || hasNewFilter, tx)
-        let isNewer = hasNewStart || pagesMore || hasNewFilter && groups[name]?.decider.paged.entries.isEmpty == false
-        if pagesMore { seenLogs = -1 }
-        groups[name]?.filter = filter
-        groups[name]?.options = options
-        groups[name]?.sponsorship = sponsorship
-        groups[name]?.owner = Self.owner(of: name, tx)
-        groups[name]?.decider.options = options
-        readDelays(of: name, tx)
-        let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
+        let hasNewStart = table.groups[name]?.since != since
+        let hasNewFilter = table.groups[name]?.filter != filter
+        table.groups[name]?.since = since
+        table.groups[name]?.decider.spilled = spilled
+        let pagesMore = table.updatePaged(name, hasUncheckedEntries: mayHaveSkipped || hasNewStart || hasNewFilter, tx)
+        let isNewer =
+            hasNewStart || pagesMore || hasNewFilter && table.groups[name]?.decider.paged.entries.isEmpty == false
+        if pagesMore { watch.seenLogs = -1 }
+        table.groups[name]?.filter = filter
+        table.groups[name]?.options = options
+        table.groups[name]?.sponsorship = sponsorship
+        table.groups[name]?.owner = Self.owner(of: name, tx)
+        table.groups[name]?.decider.options = options
+        table.readDelays(of: name, tx)
+        let logs = Set(progress.keys).union(table.groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
-        renewHold(of: name, &tx)
-        tx.retention.setPagedLogs(groups[name]?.decider.unfinishedPagedLogs ?? [], of: name)
+        table.renewHold(of: name, &tx)
+        tx.retention.setPagedLogs(table.groups[name]?.decider.unfinishedPagedLogs ?? [], of: name)
         guard isNewer else { return }
         // Earlier entries may now belong to the group, or the buffered ones have left the memory. Discard them, and scan the log again.
-        groups[name]?.decider.startOver()
-        decide(name, .clusterChanged(view), &tx)
+        table.groups[name]?.decider.startOver()
+        decide(name, .clusterChanged(watch.view), &tx)
     }
 
     /// `progress` is by log and node.
@@ -123,9 +124,9 @@ extension Queues {
         _ name: String, _ options: GroupOptions, _ filter: Filter, _ tx: inout Transaction
     ) {
         // The cluster view is not maintained while there are no groups, so force an update.
-        if groups.isEmpty { seenLogs = -1 }
-        groups[name] = QueueGroup(name: name, options: options, filter: filter, view: view)
-        index.insert(filter, name)
+        if table.groups.isEmpty { watch.seenLogs = -1 }
+        table.groups[name] = QueueGroup(name: name, options: options, filter: filter, view: watch.view)
+        table.index.insert(filter, name)
         followedEvents.insert(EventKinds(filter.kind))
         if isTemporary(name), idleDue == nil {
             idleDue = tx.now.advanced(milliseconds: Self.idleCheckMs)
@@ -139,9 +140,9 @@ extension Queues {
     }
 
     private mutating func drop(_ name: String, _ tx: inout Transaction) {
-        guard let group = groups.removeValue(forKey: name) else { return }
-        index.remove(group.filter, name)
-        followedEvents = groups.values.reduce(into: []) { $0.insert(EventKinds($1.filter.kind)) }
+        guard let group = table.groups.removeValue(forKey: name) else { return }
+        table.index.remove(group.filter, name)
+        followedEvents = table.groups.values.reduce(into: []) { $0.insert(EventKinds($1.filter.kind)) }
         counters.past.add(group.decider.counters)
         touched.remove(name)
         dropCount += 1
@@ -169,10 +170,12 @@ extension Queues {
     /// Deletes temporary groups that had no consumer for an hour.
     mutating func deleteIdleGroups(_ tx: inout Transaction) {
         let idle = idleGroups(tx)
-        let areThereMore = groups.keys.contains { isTemporary($0) }
+        let areThereMore = table.groups.keys.contains { isTemporary($0) }
         idleDue = areThereMore ? tx.now.advanced(milliseconds: Self.idleCheckMs) : nil
         for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= tx.now {
-            guard tx.cluster.coordinator(of: Self.document(name), preferred: nil) == tx.cluster.me else { continue }
+            guard tx.cluster.coordinator(of: GroupTable.document(name), preferred: nil) == tx.cluster.me else {
+                continue
+            }
             delete(name, &tx)
         }
     }
@@ -181,7 +184,7 @@ extension Queues {
     mutating func deleteIdlestGroup(_ tx: inout Transaction) {
         // The backlog of another owner's group is not the caller's to delete.
         let owner = tx.caller.owner
-        let idlest = idleGroups(tx).first { Owner(tx.documents.owner(of: Self.document($0.name))) == owner }
+        let idlest = idleGroups(tx).first { Owner(tx.documents.owner(of: GroupTable.document($0.name))) == owner }
         if let idlest { delete(idlest.name, &tx) }
     }
 
@@ -190,17 +193,17 @@ extension Queues {
     private mutating func idleGroups(_ tx: borrowing Transaction) -> [(since: Instant, name: String)] {
         var idle: [(since: Instant, created: HybridTimestamp, name: String)] = []
         let (now, isMemberMissing) = (tx.now, tx.cluster.isMemberMissing)
-        for name in groups.keys.sorted() where isTemporary(name) {
-            let isIdle = !isMemberMissing && groups[name]?.decider.consumers.isEmpty == true
-            let since = isIdle ? groups[name]?.idleSince ?? now : nil
-            groups[name]?.idleSince = since
-            if let since, let created = groups[name]?.created { idle.append((since, created, name)) }
+        for name in table.groups.keys.sorted() where isTemporary(name) {
+            let isIdle = !isMemberMissing && table.groups[name]?.decider.consumers.isEmpty == true
+            let since = isIdle ? table.groups[name]?.idleSince ?? now : nil
+            table.groups[name]?.idleSince = since
+            if let since, let created = table.groups[name]?.created { idle.append((since, created, name)) }
         }
         return idle.sorted { ($0.since, $0.created) < ($1.since, $1.created) }.map { ($0.since, $0.name) }
     }
 
     private mutating func delete(_ name: String, _ tx: inout Transaction) {
-        guard (try? tx.put(Self.document(name), [.remove])) != nil else { return }
+        guard (try? tx.put(GroupTable.document(name), [.remove])) != nil else { return }
         expiredCount += 1
         drop(name, &tx)
     }
@@ -209,42 +212,22 @@ extension Queues {
 
     /// Writes this node's progress in a group, if a write is due.
     mutating func writeProgress(_ name: String, _ tx: inout Transaction) {
-        guard let due = groups[name]?.writeDue, due <= tx.now else { return }
-        groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)
-        let (document, receipts) = (Self.document(name), Receipts(in: Self.document(name), prefix: "p/"))
+        guard let due = table.groups[name]?.writeDue, due <= tx.now else { return }
+        table.groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)
+        let (document, receipts) = (GroupTable.document(name), Receipts(in: GroupTable.document(name), prefix: "p/"))
         let expired = receipts.expire(&tx)
-        for log in expired.logs { groups[name]?.decider.mine[log] = nil }
-        guard let progress = groups[name]?.decider.takeProgress() else { return }
+        for log in expired.logs { table.groups[name]?.decider.mine[log] = nil }
+        guard let progress = table.groups[name]?.decider.takeProgress() else { return }
         let most = (DocumentMap.maximumChanges - NodeFields.maximumRemoved) / (1 + NodeFields.maximumReplaced) - 1
-        for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
+        for (log, _) in progress.dropFirst(most) { table.groups[name]?.decider.dirty.insert(log) }
         let changes = progress.prefix(most).flatMap { receipts.changes(storing: $1, for: $0, tx) } + expired.changes
-        let delays = takeDelays(of: name, tx)
+        let delays = table.takeDelays(of: name, tx)
         guard (try? tx.put(document, changes + delays)) != nil else { return }
         let bytes = tx.events.lastPutBytes
         counters.progressWrites += 1
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
-        groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
-        removeFinishedMarks(name, &tx)
-    }
-
-    private mutating func readDelays(of name: String, _ tx: borrowing Transaction) {
-        for field in tx.documents.fields(of: Self.document(name), prefix: RetryDelays.prefix) {
-            let ageMs = tx.nowMs - min(field.wallMs, tx.nowMs)
-            try? groups[name]?.decider.retryDelays.merge(field.value.span.bytes, ageMs: ageMs, now: tx.now)
-        }
-        groups[name]?.decider.pruneDelays(now: tx.now)
-    }
-
-    /// The changes that replace the records of delays with one that includes them, or remove them once all delays are over.
-    private mutating func takeDelays(of name: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
-        readDelays(of: name, tx)
-        let records = NodeFields(in: Self.document(name), prefix: RetryDelays.prefix)
-        guard groups[name]?.decider.retryDelays.isEmpty == false else { return records.expiring(allBut: "", tx) }
-        guard groups[name]?.decider.retryDelays.isUnwritten == true,
-            let record = groups[name]?.decider.retryDelays.takeRecord(now: tx.now)
-        else { return [] }
-        let own = "\(RetryDelays.prefix)\(tx.cluster.myLog)"
-        return [.set(field: own, value: record)] + records.expiring(allBut: own, tx)
+        table.groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
+        table.removeFinishedMarks(name, &tx)
     }
 }

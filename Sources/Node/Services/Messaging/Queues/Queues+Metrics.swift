@@ -4,14 +4,14 @@ extension Queues {
     package func measure(into out: inout MetricsWriter) {
         var sum = counters.past
         var (held, inFlight, waiting, recent) = (0, 0, 0, 0)
-        for group in groups.values {
+        for group in table.groups.values {
             sum.add(group.decider.counters)
             held += group.consumers.deliveries.count
             inFlight += group.decider.inFlight
             waiting += group.decider.items.count - group.decider.inFlight
             recent += group.consumers.recent.count
         }
-        out.gauge("groups", "Queue groups.", groups.count)
+        out.gauge("groups", "Queue groups.", table.groups.count)
         out.counter(
             "groups_ignored_total", "Times a group was ignored because of the limit of groups.", counters.ignored)
         out.gauge("group_waiting", "Events coordinated by this node that are waiting for a consumer.", waiting)
@@ -36,7 +36,7 @@ extension Queues {
         out.counter("group_paged_total", "Events of backlogs that were read from an archive.", counters.pagedEvents)
         out.gauge(
             "group_backlogs_unavailable", "Groups with a backlog that no reachable node can provide.",
-            groups.values.count { $0.paging?.stage == .unavailable })
+            table.groups.values.count { $0.paging?.stage == .unavailable })
         out.counter("group_progress_writes_total", "Writes of a group's progress.", counters.progressWrites)
         out.counter("group_progress_bytes_total", "Bytes written for groups' progress.", counters.progressBytes)
     }

@@ -44,34 +44,6 @@ struct BacklogPaging: Sendable {
 extension Queues {
     /// The size of a group's unfinished events from pages above which no further page is read.
     private static let maximumPagedBytes = 16 << 20
-    private static let maximumUnsentBytes = 16 << 20
-
-    /// Computes which of a group's entries are read in pages. Returns whether there are more than before.
-    ///
-    /// With `hasUncheckedEntries`, all entries that have left the log become unchecked, provided that some archive could have them.
-    mutating func updatePaged(_ name: String, hasUncheckedEntries: Bool, _ tx: borrowing Transaction) -> Bool {
-        guard let spilled = groups[name]?.decider.spilled, var unchecked = groups[name]?.unchecked else { return false }
-        let hasArchive = tx.retention.archivedThrough != nil
-        if hasUncheckedEntries, hasArchive || !spilled.entries.isEmpty || !tx.cluster.durablePeers.isEmpty {
-            for last in tx.events.lastDropped { unchecked.advance(last.log, to: last.sequence) }
-            for (last, stampMs) in tx.events.lastOfFreedLogs
-            where groups[name]?.includes(EntryKey(last), timeMs: stampMs) == true {
-                unchecked.advance(last.log, to: last.sequence)
-            }
-        }
-        // A node without an archive releases no pending event, so it lacks spilled ones only if it has never had them.
-        var paged = hasArchive ? spilled : VersionVector()
-        for last in spilled.entries + unchecked.entries where tx.events.firstHeldSequence(of: last.replica) == nil {
-            // An expired log has no receipts, and none of its events is delivered.
-            if Receipts.isExpired(last.replica, last.sequence, tx) { unchecked.remove(last.replica) }
-            if spilled[last.replica] > 0 { paged.advance(last.replica, to: spilled[last.replica]) }
-        }
-        paged.merge(unchecked)
-        let isMore = groups[name]?.decider.paged.covers(paged) == false
-        groups[name]?.unchecked = unchecked
-        groups[name]?.decider.paged = paged
-        return isMore
-    }
 
     private static func hash(_ filter: Filter) -> UInt64 {
         var text: [UInt8] = []
@@ -83,20 +55,22 @@ extension Queues {
 
     /// Requests the next page of a group, if one is needed.
     mutating func requestPage(_ name: String, _ tx: inout Transaction) {
-        guard var paging = groups[name]?.paging, paging.due ?? tx.now <= tx.now, let filter = groups[name]?.filter
+        guard var paging = table.groups[name]?.paging, paging.due ?? tx.now <= tx.now,
+            let filter = table.groups[name]?.filter
         else { return }
-        guard groups[name]?.decider.isPageUsedUp == true, groups[name]?.decider.pagedBytes ?? 0 < Self.maximumPagedBytes
+        guard table.groups[name]?.decider.isPageUsedUp == true,
+            table.groups[name]?.decider.pagedBytes ?? 0 < Self.maximumPagedBytes
         else {
-            return groups[name]!.paging = BacklogPaging()
+            return table.groups[name]!.paging = BacklogPaging()
         }
-        guard let entries = groups[name]?.decider.entriesToRead(), !entries.isEmpty else {
-            groups[name]?.skippable = VersionVector()
-            return groups[name]!.paging = nil
+        guard let entries = table.groups[name]?.decider.entriesToRead(), !entries.isEmpty else {
+            table.groups[name]?.skippable = VersionVector()
+            return table.groups[name]!.paging = nil
         }
         // A timeout that is noticed this late shows that this node was suspended, and says nothing about the source.
         let wasSuspended = paging.due.map { tx.now.milliseconds(since: $0) > BacklogPaging.timeoutMs } ?? false
         if paging.source == nil || wasSuspended {
-            (paging.otherSources, paging.lacking, paging.hasFailure) = (sources(of: entries, tx), [], false)
+            (paging.otherSources, paging.lacking, paging.hasFailure) = (watch.sources(of: entries, tx), [], false)
             paging.refusedThrough = nil
         } else if paging.due != nil {
             // The request has timed out, which takes longer than all pauses.
@@ -104,20 +78,9 @@ extension Queues {
         }
         paging.source = paging.otherSources.popLast()
         paging.due = tx.now.advanced(milliseconds: paging.source == nil ? paging.pauseMs : BacklogPaging.timeoutMs)
-        groups[name]?.paging = paging
+        table.groups[name]?.paging = paging
         guard let source = paging.source else { return endRound(paging, entries, filter, of: name, &tx) }
-        send(.read(entries, filter: Self.hash(filter)), of: name, to: source)
-    }
-
-    /// The nodes to ask for a page, the first one last.
-    private func sources(of entries: EntrySet, _ tx: borrowing Transaction) -> [ReplicaID] {
-        var linked = tx.cluster.linkedPeers
-        let unlinked = tx.cluster.durablePeers.filter { tx.cluster.isPresent($0) && !linked.contains($0) }
-        // A peer without a disk has only the events that it has pinned.
-        let firstDurable = linked.partition { tx.cluster.member($0)?.isDurable == true }
-        let peers = linked[..<firstDurable] + unlinked + linked[firstDurable...]
-        // A node that is still copying history has the newer entries, but the older ones go first.
-        return tx.retention.hasAll(entries) ? Array(peers) + [view.me] : [view.me] + Array(peers)
+        mail.send(.read(entries, filter: Self.hash(filter)), of: name, to: source, watch)
     }
 
     /// Continues after no node has provided a page: with one that skips entries, with the events in this node's memory, and then with newer events.
@@ -128,31 +91,31 @@ extension Queues {
         _ paging: BacklogPaging, _ entries: EntrySet, _ filter: Filter, of name: String,
         _ tx: inout Transaction
     ) {
-        guard let spilled = groups[name]?.decider.spilled else { return }
+        guard let spilled = table.groups[name]?.decider.spilled else { return }
         let unchecked = entries.subtracting(EntrySet(after: VersionVector(), through: spilled))
         let hasFailure = paging.hasFailure
         if !hasFailure || paging.hasWaitedEnough {
             if let end = paging.refusedThrough {
-                groups[name]?.skippable.merge(end)
-                groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
+                table.groups[name]?.skippable.merge(end)
+                table.groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
                 return
             }
             let isFinal = !hasFailure && paging.lacking.isSuperset(of: tx.cluster.durablePeers)
             let crowded = Set(unchecked.list.map(\.replica)).filter {
-                groups[name]?.decider.hasMaximumGaps(in: $0) == true
+                table.groups[name]?.decider.hasMaximumGaps(in: $0) == true
             }
             let abandoned = isFinal ? unchecked : EntrySet(unchecked.list.filter { crowded.contains($0.replica) })
             let page = tx.retention.keptPage(entries, abandoning: abandoned, filter)
             if !page.covered.isEmpty, use(page, of: name, &tx) {
-                groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
+                table.groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
                 return
             }
         }
-        groups[name]?.paging?.pauseMs = min(2 * paging.pauseMs, BacklogPaging.pausesMs.upperBound)
+        table.groups[name]?.paging?.pauseMs = min(2 * paging.pauseMs, BacklogPaging.pausesMs.upperBound)
         if !hasFailure, unchecked == entries {
-            groups[name]?.paging?.stage = .postponed
+            table.groups[name]?.paging?.stage = .postponed
         } else if paging.hasWaitedEnough, paging.stage != .unavailable {
-            groups[name]?.paging?.stage = .unavailable
+            table.groups[name]?.paging?.stage = .unavailable
             tx.log(
                 .error,
                 "group \(name): no reachable node has \(entries.count) entries of its backlog; it delivers newer "
@@ -165,23 +128,16 @@ extension Queues {
     mutating func readPage(
         _ entries: EntrySet, filter hash: UInt64, of name: String, for node: ReplicaID, _ tx: borrowing Transaction
     ) {
-        guard let filter = groups[name]?.filter, Self.hash(filter) == hash else {
-            return send(.page(BacklogPage(.failure), filter: hash), of: name, to: node)
+        guard let filter = table.groups[name]?.filter, Self.hash(filter) == hash else {
+            return mail.send(.page(BacklogPage(.failure), filter: hash), of: name, to: node, watch)
         }
         tx.retention.readBacklog(entries, for: BacklogReader(group: name, node: node, filter: filter))
     }
 
     mutating func sendPage(_ page: BacklogPage, to reader: BacklogReader, _ tx: borrowing Transaction) {
-        let page = isCongested(reader.node, tx) ? BacklogPage(.failure) : page
-        send(.page(page, filter: Self.hash(reader.filter)), of: reader.group, to: reader.node)
+        let page = mail.isCongested(reader.node, watch, tx) ? BacklogPage(.failure) : page
+        mail.send(.page(page, filter: Self.hash(reader.filter)), of: reader.group, to: reader.node, watch)
         isDue = true
-    }
-
-    /// Whether the link to a peer has no capacity for events. A link that overflows is closed.
-    func isCongested(_ node: ReplicaID, _ tx: borrowing Transaction) -> Bool {
-        node != view.me
-            && outbox[node, default: []].reduce(tx.cluster.unsentBytes(to: node)) { $0 + $1.count }
-                > Self.maximumUnsentBytes
     }
 
     // MARK: - Receiving
@@ -190,26 +146,28 @@ extension Queues {
         _ page: consuming BacklogPage, filter hash: UInt64, of name: String, from node: ReplicaID,
         _ tx: inout Transaction
     ) {
-        guard let filter = groups[name]?.filter, Self.hash(filter) == hash, groups[name]?.paging?.source == node else {
+        guard let filter = table.groups[name]?.filter, Self.hash(filter) == hash,
+            table.groups[name]?.paging?.source == node
+        else {
             return
         }
         tx.retention.complete(&page, filter)
         // Kept events leave gaps in the progress. If this node has them too, a later source may avoid that.
         let isUseful = page.kind != .kept || page.events.contains { tx.events.position(of: EntryKey($0.name)) == nil }
         // Another node may have the entries that this page skips, and they go first.
-        let skippable = EntrySet(after: VersionVector(), through: groups[name]!.skippable)
-        let unread = groups[name]!.decider.entriesToRead().subtracting(skippable)
+        let skippable = EntrySet(after: VersionVector(), through: table.groups[name]!.skippable)
+        let unread = table.groups[name]!.decider.entriesToRead().subtracting(skippable)
         let (end, skipped) = (page.covered.ends, page.skipped(among: unread))
         page.truncate(before: skipped)
         if isUseful, use(page, of: name, &tx) { return }
         touch(name)
-        groups[name]?.paging?.due = nil
+        table.groups[name]?.paging?.due = nil
         if page.kind == .failure {
-            groups[name]?.paging?.hasFailure = true
+            table.groups[name]?.paging?.hasFailure = true
         } else if isUseful, !skipped.isEmpty {
-            if groups[name]?.paging?.refusedThrough == nil { groups[name]?.paging?.refusedThrough = end }
+            if table.groups[name]?.paging?.refusedThrough == nil { table.groups[name]?.paging?.refusedThrough = end }
         } else {
-            groups[name]?.paging?.lacking.insert(node)
+            table.groups[name]?.paging?.lacking.insert(node)
         }
     }
 
@@ -218,9 +176,9 @@ extension Queues {
         _ page: BacklogPage, of name: String, _ tx: inout Transaction
     ) -> Bool {
         var found: [(event: ArchivedEvent, affinity: Affinity)] = []
-        let isSticky = groups[name]?.options.sharing == .sticky
+        let isSticky = table.groups[name]?.options.sharing == .sticky
         for event in page.events {
-            guard groups[name]?.includes(EntryKey(event.name), timeMs: event.stamp.milliseconds) == true,
+            guard table.groups[name]?.includes(EntryKey(event.name), timeMs: event.stamp.milliseconds) == true,
                 !Receipts.isExpired(event.name.log, event.name.sequence, tx)
             else { continue }
             let json = event.json
@@ -228,53 +186,32 @@ extension Queues {
         }
         for (event, _) in found {
             let key = EntryKey(event.name)
-            guard key.sequence > groups[name]?.decider.spilled[key.log] ?? 0, tx.events.position(of: key) == nil else {
+            guard key.sequence > table.groups[name]?.decider.spilled[key.log] ?? 0, tx.events.position(of: key) == nil
+            else {
                 continue
             }
-            groups[name]?.logsToMark.insert(key.log)
+            table.groups[name]?.logsToMark.insert(key.log)
         }
-        let unread = groups[name]?.decider.entriesToRead()
+        let unread = table.groups[name]?.decider.entriesToRead()
         decide(name, .paged(page.covered, found), &tx)
         counters.pagedEvents += found.count
-        guard groups[name]?.decider.isPageUsedUp == false || groups[name]?.decider.entriesToRead() != unread else {
+        guard table.groups[name]?.decider.isPageUsedUp == false || table.groups[name]?.decider.entriesToRead() != unread
+        else {
             return false
         }
-        groups[name]?.paging = BacklogPaging()
+        table.groups[name]?.paging = BacklogPaging()
         return true
     }
 
     /// Marks the unchecked entries of a log as spilled once a page has had an event that is not in memory. The mark keeps such
     /// events in the archives even if their log ends.
     mutating func markLateEvents(_ name: String, _ tx: inout Transaction) {
-        guard groups[name]?.logsToMark.isEmpty == false, let unchecked = groups[name]?.unchecked else { return }
-        let logs = exchange(&groups[name]!.logsToMark, with: [])
+        guard table.groups[name]?.logsToMark.isEmpty == false, let unchecked = table.groups[name]?.unchecked else {
+            return
+        }
+        let logs = exchange(&table.groups[name]!.logsToMark, with: [])
         var last = VersionVector()
         for log in logs where unchecked[log] > 0 { last.advance(log, to: unchecked[log]) }
-        if maySpill(name) { spill(name, through: last, &tx) }
-    }
-
-    /// The event to send ahead of an assignment; nil if the consumer's node is expected to have it.
-    func eventToSend(_ key: EntryKey, of name: String, _ tx: borrowing Transaction) -> ArchivedEvent? {
-        guard let item = groups[name]?.decider.items[key] else { return nil }
-        guard let position = item.position else { return item.paged?.event }
-        guard tx.events.holds(position), item.isSentAlong || isSpilled(position, in: name, tx) else { return nil }
-        return tx.retention.copy(at: position)
-    }
-
-    /// The entries of those ids that only the archive knows. It throws to wait for the disk, so call it before any write.
-    func archivedKeys(of ids: [UUID], in name: String, _ tx: borrowing Transaction) throws(NodeError) -> [UUID:
-        EntryKey]
-    {
-        guard groups[name]?.decider.paged.entries.isEmpty == false else { return [:] }
-        let rest = Set(ids.filter { groups[name]?.consumers.key(of: $0) == nil && tx.events.uses(of: $0).isEmpty })
-        guard !rest.isEmpty else { return [:] }
-        let found = try tx.archived(ArchiveQuery(.ids(rest), before: nil, most: 2 * rest.count)).events.filter {
-            event in
-            let json = event.json
-            return groups[name]?.filter.matches(event.view, json.span.bytes) == true
-        }
-        return Dictionary(grouping: found, by: \.view.id).compactMapValues { events in
-            Set(events.map(\.key)).count == 1 ? events.last.map { EntryKey($0.name) } : nil
-        }
+        if table.maySpill(name) { spill(name, through: last, &tx) }
     }
 }

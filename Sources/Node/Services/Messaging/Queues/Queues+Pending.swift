@@ -9,44 +9,9 @@ import ServiceKit
 extension Queues {
     private static let droppedPrefix = "d/"
 
-    /// Whether the filter of some group can match events at this address.
-    package func mayAwait(_ kind: EventKind, _ address: RawSpan) -> Bool {
-        groups.values.contains { $0.filter.kind == kind && $0.filter.address?.matches(address) != false }
-    }
-
-    /// The groups that an event belongs to, whether or not they have finished it.
-    package func groups(of event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction) -> [String]
-    {
-        var names: [String] = []
-        _ = index.match(event, json, into: &names)
-        let (key, timeMs) = (tx.events.entryKey(at: position), tx.events.stamp(at: position).milliseconds)
-        return names.filter { groups[$0]?.includes(key, timeMs: timeMs) == true }
-    }
-
-    /// Whether a group has yet to finish an event that belongs to it.
-    package func awaits(_ position: Int, in name: String, _ tx: borrowing Transaction) -> Bool {
-        let key = tx.events.entryKey(at: position)
-        return groups[name]?.awaits(key, timeMs: tx.events.stamp(at: position).milliseconds) == true
-            && tx.events.index.isCanonicalOrStandIn(position)
-            && !Receipts.isExpired(key.log, key.sequence, tx)
-    }
-
-    /// The filter of a group whose backlog may hold up publishers; nil for a group that drops.
-    package func blockingFilter(of name: String) -> Filter? {
-        groups[name]?.options.whenFull == .refuse ? groups[name]?.filter : nil
-    }
-
-    /// The name of the first group on bus events whose pattern satisfies a condition.
-    package func firstGroup(where isWanted: (AddressPattern) -> Bool) -> String? {
-        groups.filter { $0.value.filter.kind == .bus && isWanted($0.value.filter.address ?? .everything) }.keys.min()
-    }
-
-    /// The owner to whom a group's backlog is charged.
-    package func owner(of name: String) -> Owner { groups[name]?.owner ?? .operator }
-
     /// The same, from the group's document.
     package static func owner(of name: String, _ tx: borrowing Transaction) -> Owner {
-        Owner(tx.documents.owner(of: document(name)))
+        Owner(tx.documents.owner(of: GroupTable.document(name)))
     }
 
     /// The `when_full` of a group that the caller creates or changes. A caller who cannot publish a group's events must
@@ -66,16 +31,16 @@ extension Queues {
 
     /// Adds to a group's count of dropped events.
     package func noteDropped(_ count: Int, in name: String, _ tx: inout Transaction) throws(NodeError) {
-        guard groups[name] != nil else { return }
+        guard table.groups[name] != nil else { return }
         let field = Self.droppedPrefix + tx.cluster.me.description
         var value: [UInt8] = []
         value.append(varint: UInt64(Self.dropped(in: name, prefix: field, tx) + count))
-        try tx.put(Self.document(name), [.set(field: field, value: value)])
+        try tx.put(GroupTable.document(name), [.set(field: field, value: value)])
     }
 
     /// The number of a group's events that were dropped before it had finished them.
     static func dropped(in name: String, prefix: String = droppedPrefix, _ tx: borrowing Transaction) -> Int {
-        tx.documents.fields(of: document(name), prefix: prefix).reduce(0) { sum, field in
+        tx.documents.fields(of: GroupTable.document(name), prefix: prefix).reduce(0) { sum, field in
             var cursor = ByteCursor(field.value.span.bytes)
             return sum + Int(min((try? cursor.varint(field.value.span.bytes)) ?? 0, 1 << 40))
         }
@@ -83,9 +48,10 @@ extension Queues {
 
     /// Checks one group, and one of its buffered events. Both change with the time.
     package func checkInvariants(_ tx: borrowing Transaction) {
-        guard !groups.isEmpty else { return }
+        guard !table.groups.isEmpty else { return }
         let turn = Int(truncatingIfNeeded: tx.now.microseconds >> 1)
-        let (name, group) = groups[groups.index(groups.startIndex, offsetBy: turn % groups.count)]
+        let (name, group) = table.groups[
+            table.groups.index(table.groups.startIndex, offsetBy: turn % table.groups.count)]
         let decider = group.decider
         // A pending event that is not in memory must be held in the archive, and be looked for there.
         if tx.retention.archivedThrough != nil {
@@ -93,7 +59,7 @@ extension Queues {
                 decider.paged.covers(decider.spilled),
                 "group \(name) reads pages up to \(decider.paged), but has spilled \(decider.spilled)")
             precondition(
-                !maySpill(name) || tx.retention.spilled(inHoldOf: name) == decider.spilled,
+                !table.maySpill(name) || tx.retention.spilled(inHoldOf: name) == decider.spilled,
                 "the archive does not hold the events of group \(name) up to \(decider.spilled)")
         }
         precondition(
@@ -120,21 +86,21 @@ extension Queues {
     package mutating func forgetDeleted(
         in names: [String]? = nil, _ tx: inout Transaction, dropped: EntrySet = EntrySet()
     ) {
-        for name in names ?? groups.keys.sorted() {
+        for name in names ?? table.groups.keys.sorted() {
             let gone =
-                groups[name]?.decider.items.filter { key, item in
+                table.groups[name]?.decider.items.filter { key, item in
                     guard let paged = item.paged else { return item.position.map { !tx.events.holds($0) } ?? true }
                     return dropped.contains(key.log, key.sequence) || tx.retention.rules.isErased(paged.event)
                 } ?? [:]
             for (key, item) in gone.sorted(by: { $0.key < $1.key }) {
                 // Finishing an entry that was never handed out would also settle the waiting ones before it.
-                if item.wasTried { decide(name, .void(key), &tx) } else { groups[name]?.decider.remove(key) }
+                if item.wasTried { decide(name, .void(key), &tx) } else { table.groups[name]?.decider.remove(key) }
             }
             if !gone.isEmpty { touch(name) }
             // Read the page again, so that the archive counts its dropped events before the group passes them.
             guard gone.values.contains(where: { $0.paged != nil && !$0.wasTried }) else { continue }
-            groups[name]?.decider.startOver()
-            decide(name, .clusterChanged(view), &tx)
+            table.groups[name]?.decider.startOver()
+            decide(name, .clusterChanged(watch.view), &tx)
         }
     }
 }

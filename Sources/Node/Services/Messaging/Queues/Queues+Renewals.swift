@@ -31,7 +31,7 @@ extension Queues {
     /// Starts the deadlines of events again, if the calling connection still holds them.
     mutating func renew(_ renewal: Renewal, _ tx: inout Transaction) throws(NodeError) -> Renewed {
         let (name, session) = (renewal.group.name, try tx.call.requireSession())
-        guard tx.clients.presence.mine[session]?.groups[name] != nil, let options = groups[name]?.options else {
+        guard tx.clients.presence.mine[session]?.groups[name] != nil, let options = table.groups[name]?.options else {
             throw .notFound("this connection does not consume the group \(name)")
         }
         let until = tx.now.advanced(milliseconds: options.ackDeadlineMs)
@@ -53,13 +53,13 @@ extension Queues {
     private static func takeUnreportedDrops(of name: String, _ tx: inout Transaction) -> Int {
         let total = dropped(in: name, tx)
         guard total > 0 else { return 0 }
-        let fields = tx.documents.fields(of: document(name), prefix: reportedPrefix)
+        let fields = tx.documents.fields(of: GroupTable.document(name), prefix: reportedPrefix)
         let reported = fields.map { dropped(in: name, prefix: $0.name, tx) }.max() ?? 0
         guard total > reported else { return 0 }
         var value: [UInt8] = []
         value.append(varint: UInt64(total))
         let change = DocumentMap.Change.set(field: reportedPrefix + tx.cluster.me.description, value: value)
         // A node that cannot write reports the drops later, and so only once.
-        return (try? tx.put(document(name), [change])) == nil ? 0 : total - reported
+        return (try? tx.put(GroupTable.document(name), [change])) == nil ? 0 : total - reported
     }
 }

@@ -30,8 +30,10 @@ extension Queues {
                 + "since it started.", tag: tag,
             needs: [.read(.group)], statuses: [200: "The groups."]
         ) { (queues, page: Page<Name>, tx) in
-            try page.response(sorting: queues.groups.keys.map { Name($0) }, tx.meter) { name in
-                guard tx.may(.read, .group, name), let group = queues.groups[name.text] else { return GroupView?.none }
+            try page.response(sorting: queues.table.groups.keys.map { Name($0) }, tx.meter) { name in
+                guard tx.may(.read, .group, name), let group = queues.table.groups[name.text] else {
+                    return GroupView?.none
+                }
                 return GroupView(name.text, group, isDetailed: false, tx)
             }
         },
@@ -40,7 +42,7 @@ extension Queues {
             about: "Includes its consumers, and for each log its coordinator and the group's progress.", tag: tag,
             needs: [.read(.group, "{name}")], statuses: [200: "The group.", 404: noGroup]
         ) { (queues, path: GroupPath, tx) in
-            .ok(GroupView(path.name, try queues.group(path.name), isDetailed: true, tx))
+            .ok(GroupView(path.name, try queues.table.group(path.name), isDetailed: true, tx))
         },
         Route(
             .patch, "/api/groups/{name}", "Choose whether a full group refuses publishers",
@@ -51,11 +53,11 @@ extension Queues {
         ) { (queues, patch: GroupPatch, tx) -> Response<GroupView> in
             let name = patch.path.name
             try queues.checkOwner(of: name, tx)
-            try queues.checkMayChange(name, tx)
-            let options = try queues.group(name).options
+            try queues.table.checkMayChange(name, tx)
+            let options = try queues.table.group(name).options
             try patch.fixed.check(against: options.json, advice: "delete the group and create it again")
             let stamp = try queues.setWhenFull(patch.whenFull, of: name, &tx)
-            return .ok(GroupView(name, try queues.group(name), isDetailed: true, tx), stamp: stamp)
+            return .ok(GroupView(name, try queues.table.group(name), isDetailed: true, tx), stamp: stamp)
         },
         Route(
             .delete, "/api/groups/{name}", "Delete a queue group",

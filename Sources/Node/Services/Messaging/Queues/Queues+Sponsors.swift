@@ -27,7 +27,7 @@ extension Queues {
     /// Nil until the groups have been read.
     private var tokensInUse: Set<Name>? {
         guard !stale.isEverything else { return nil }
-        return Set(groups.values.compactMap { if case .valid(let token) = $0.sponsorship { token } else { nil } })
+        return Set(table.groups.values.compactMap { if case .valid(let token) = $0.sponsorship { token } else { nil } })
     }
 
     private mutating func maySponsor(_ author: Author, _ filter: Filter, _ tx: borrowing Transaction) -> Bool {
@@ -38,7 +38,8 @@ extension Queues {
     mutating func sponsorship(
         of name: String, _ options: GroupOptions, _ filter: Filter, _ tx: borrowing Transaction
     ) -> Sponsorship {
-        guard options.whenFull == .refuse, tx.documents.value(of: Self.sponsor.name, in: Self.document(name)) != nil
+        guard options.whenFull == .refuse,
+            tx.documents.value(of: Self.sponsor.name, in: GroupTable.document(name)) != nil
         else { return .unneeded }
         guard let author = try? Self.sponsor.value(of: Name(name), tx) else { return .lapsed }
         return maySponsor(author, filter, tx) ? .valid(token: author.token) : .lapsed
@@ -49,7 +50,7 @@ extension Queues {
         var changes = [storedOptions.set(options)]
         if options.whenFull == .refuse, !tx.caller.isOperator {
             changes.append(sponsor.set(Author(tx.caller, tx)))
-        } else if tx.documents.value(of: sponsor.name, in: document(name)) != nil {
+        } else if tx.documents.value(of: sponsor.name, in: GroupTable.document(name)) != nil {
             changes.append(sponsor.unset)
         }
         return changes
@@ -57,16 +58,18 @@ extension Queues {
 
     /// If a group's sponsorship has lapsed, makes the first of these callers who has the right its sponsor.
     mutating func replaceSponsor(of name: String, from callers: [Caller], _ tx: inout Transaction) throws(NodeError) {
-        guard groups[name]?.sponsorship == .lapsed, let filter = groups[name]?.filter, tx.cluster.allows(.write),
+        guard table.groups[name]?.sponsorship == .lapsed, let filter = table.groups[name]?.filter,
+            tx.cluster.allows(.write),
             let author = callers.map({ Author($0, tx) }).first(where: { maySponsor($0, filter, tx) })
         else { return }
-        try tx.put(Self.document(name), [Self.sponsor.set(author)])
+        try tx.put(GroupTable.document(name), [Self.sponsor.set(author)])
         readGroup(name, &tx)
     }
 
     /// Like `replaceSponsor`, with the consumers that are connected to this node.
     mutating func findSponsor(of name: String, _ tx: inout Transaction) {
-        guard groups[name]?.sponsorship == .lapsed, let sessions = groups[name]?.consumers.consumers.keys.sorted()
+        guard table.groups[name]?.sponsorship == .lapsed,
+            let sessions = table.groups[name]?.consumers.consumers.keys.sorted()
         else { return }
         // Two nodes that reject each other's consumers would otherwise replace the sponsor forever.
         let callers = sessions.map { tx.clients.caller(of: $0) }.filter { !Author($0, tx).isDisputed(tx) }

@@ -17,10 +17,12 @@ extension Queues {
         .decide(wake: { $0.decisionsDue }) { $0.coordinateGroups(&$1) },
     ]
 
-    private var serviceDue: Instant? { inbox.isEmpty && outbox.isEmpty ? deliveriesDue : Instant(microseconds: 0) }
+    private var serviceDue: Instant? {
+        mail.inbox.isEmpty && mail.outbox.isEmpty ? deliveriesDue : Instant(microseconds: 0)
+    }
 
     private var decisionsDue: Instant? {
-        isDue ? Instant(microseconds: 0) : .earliest(groupsDue, .earliest(nextOrphan, idleDue))
+        isDue ? Instant(microseconds: 0) : .earliest(groupsDue, .earliest(watch.nextOrphan, idleDue))
     }
 
     /// Follows the groups and the cluster, and delivers the events that coordinators have assigned to local consumers.
@@ -29,13 +31,13 @@ extension Queues {
         if !stale.isEmpty { readGroups(&tx) }
         // This must follow `readGroups`, because dropping a group makes its consumers leave.
         if tx.clients.presence.hasChanges { followPresence(&tx) }
-        if !groups.isEmpty { followCluster(&tx) }
+        if !table.groups.isEmpty { followCluster(&tx) }
         slice = tx.meter.slice(steps: Self.stepsPerTurn)
         let wasPostponed = deliveriesDue.take() != nil
         if !undelivered.isEmpty, wasPostponed || undeliveredEnd != tx.events.index.end {
             resumeDeliveries(&tx)
         }
-        if !inbox.isEmpty { receiveMessages(&tx) }
+        if !mail.inbox.isEmpty { receiveMessages(&tx) }
         finishTurn(&tx)
     }
 
@@ -46,24 +48,24 @@ extension Queues {
         if let due = groupsDue, due <= tx.now {
             groupsDue = nil
             let soon = tx.now.advanced(milliseconds: 1)
-            for (name, group) in groups {
+            for (name, group) in table.groups {
                 guard let due = group.wake(now: tx.now) else { continue }
                 if due <= soon { touched.insert(name) } else { groupsDue = .earliest(groupsDue, due) }
             }
         }
         if !arrived.isEmpty { offerArrived(&tx) }
         slice = tx.meter.slice(steps: Self.stepsPerTurn)
-        for name in work(&tx) { groupsDue = .earliest(groupsDue, groups[name]?.wake(now: tx.now)) }
+        for name in work(&tx) { groupsDue = .earliest(groupsDue, table.groups[name]?.wake(now: tx.now)) }
     }
 
     /// Sends the collected frames, and tells the adapter about deleted groups.
     private mutating func finishTurn(_ tx: inout Transaction) {
         if exchange(&reportedDropCount, with: dropCount) != dropCount { adapter.noteDroppedGroups() }
-        guard !outbox.isEmpty else { return }
-        for (node, frames) in outbox.sorted(by: { $0.key < $1.key }) {
+        guard !mail.outbox.isEmpty else { return }
+        for (node, frames) in mail.outbox.sorted(by: { $0.key < $1.key }) {
             for frame in frames where !frame.isEmpty { tx.cluster.send(.groups, to: node) { $0 += frame } }
         }
-        outbox.removeAll(keepingCapacity: true)
+        mail.outbox.removeAll(keepingCapacity: true)
     }
 
     /// Processes the groups in `touched`, and returns their names.
@@ -74,7 +76,7 @@ extension Queues {
         var worked: Set<String> = []
         var budget = Self.scannedPerTurn
         // Handing an event to a local consumer may free capacity for more.
-        while !touched.isEmpty || !inbox.isEmpty || !exhausted.isEmpty {
+        while !touched.isEmpty || !mail.inbox.isEmpty || !exhausted.isEmpty {
             // Receive first, so that acknowledged events are not handed out again.
             receiveMessages(&tx)
             if !exhausted.isEmpty { publishDeadLetters(&tx) }
@@ -107,31 +109,18 @@ extension Queues {
             quarantined.insert(name)
             return false
         }
-        tx.beginDeciding(Self.document(name))
+        tx.beginDeciding(GroupTable.document(name))
         return true
     }
 
     private mutating func publishDeadLetters(_ tx: inout Transaction) {
-        for (name, key, attempt) in exchange(&exhausted, with: []) where groups[name]?.decider.isSettled(key) == false {
+        for (name, key, attempt) in exchange(&exhausted, with: [])
+        where table.groups[name]?.decider.isSettled(key) == false {
             deadLetter(key, attempt, of: name, &tx)
         }
     }
 
     // MARK: - Messages
-
-    /// Sends a message to a node. A message to this node is received in the same loop iteration.
-    mutating func send(_ message: GroupMessage, of group: String, to node: ReplicaID) {
-        guard node != view.me else { return inbox.append((node, group, message)) }
-        var frames = outbox.removeValue(forKey: node) ?? []
-        if frames.isEmpty { frames.append([]) }
-        message.encode(group, into: &frames[frames.count - 1])
-        // An event shares its frame with the assignment that follows it.
-        if case .event = message {} else if frames[frames.count - 1].count >= Self.frameBytes { frames.append([]) }
-        outbox[node] = frames
-    }
-
-    /// The approximate size limit of a frame.
-    private static let frameBytes = 64 << 10
 
     private mutating func receiveMessages(
         _ tx: inout Transaction
@@ -140,8 +129,8 @@ extension Queues {
         var next = 0
         // The event that was sent ahead of the next assignment.
         var sent: ArchivedEvent?
-        while next < inbox.count {
-            let (node, name, message) = inbox[next]
+        while next < mail.inbox.count {
+            let (node, name, message) = mail.inbox[next]
             next += 1
             switch message {
             case .event(let event): sent = event
@@ -149,28 +138,28 @@ extension Queues {
             case .page(let page, let filter): receivePage(page, filter: filter, of: name, from: node, &tx)
             case .assign(let key, let attempt, let session, let deadlineMs):
                 let event = sent.take()
-                guard groups[name] != nil else {
-                    send(.reject(key, attempt: attempt, session, isGone: true), of: name, to: node)
+                guard table.groups[name] != nil else {
+                    mail.send(.reject(key, attempt: attempt, session, isGone: true), of: name, to: node, watch)
                     continue
                 }
                 // If the group is already done with this event, acknowledge it instead of delivering it again. A
                 // coordinator that has just started may not have replicated the other nodes' progress yet.
-                guard groups[name]?.decider.isSettled(key) == false else {
-                    send(.ack(key), of: name, to: node)
+                guard table.groups[name]?.decider.isSettled(key) == false else {
+                    mail.send(.ack(key), of: name, to: node, watch)
                     continue
                 }
                 // This node has spilled the event, or has evicted it before it knew the group. Let the coordinator send it along.
-                if event == nil, node != view.me, tx.events.hasEvicted(key) {
-                    send(.missing(key), of: name, to: node)
-                    send(.reject(key, attempt: attempt, session, isGone: false), of: name, to: node)
-                    send(.free(session, room: GroupOptions.maximumInFlight), of: name, to: node)
+                if event == nil, node != watch.view.me, tx.events.hasEvicted(key) {
+                    mail.send(.missing(key), of: name, to: node, watch)
+                    mail.send(.reject(key, attempt: attempt, session, isGone: false), of: name, to: node, watch)
+                    mail.send(.free(session, room: GroupOptions.maximumInFlight), of: name, to: node, watch)
                     continue
                 }
                 update(name, &tx) {
                     $0.assign(
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)
                 }
-                if let event, EntryKey(event.name) == key, groups[name]?.undelivered.last == key {
+                if let event, EntryKey(event.name) == key, table.groups[name]?.undelivered.last == key {
                     received[name, default: [:]][key] = event
                 }
                 deliver(name, &tx)
@@ -180,7 +169,7 @@ extension Queues {
                 decide(name, .received(message, from: node), &tx)
             }
         }
-        inbox.removeAll(keepingCapacity: true)
+        mail.inbox.removeAll(keepingCapacity: true)
     }
 
     /// Passes an input to the group's `GroupDecider`, and carries out the resulting effects.
@@ -188,12 +177,12 @@ extension Queues {
         _ name: String, _ input: GroupDecider.Input, _ tx: inout Transaction
     ) {
         var effects: [GroupDecider.Effect] = []
-        groups[name]?.decider.handle(input, now: tx.now, into: &effects)
+        table.groups[name]?.decider.handle(input, now: tx.now, into: &effects)
         carryOut(effects, of: name, &tx)
     }
 
     private mutating func handOut(_ name: String, _ tx: inout Transaction) {
-        guard !RestorePause(tx).holds(document: Self.document(name), tx) else { return }
+        guard !RestorePause(tx).holds(document: GroupTable.document(name), tx) else { return }
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ entry: EntryKey, _ position: Int?) -> Bool {
             if let position, !tx.events.holds(position) || !tx.events.index.isCanonicalOrStandIn(position) {
@@ -203,7 +192,7 @@ extension Queues {
             // queued such events before it learned of the expiry.
             return !Receipts.isExpired(entry.log, entry.sequence, tx)
         }
-        groups[name]?.decider.handOut(now: tx.now, isWanted: isWanted, into: &effects)
+        table.groups[name]?.decider.handOut(now: tx.now, isWanted: isWanted, into: &effects)
         carryOut(effects, of: name, &tx)
     }
 
@@ -214,12 +203,12 @@ extension Queues {
         for effect in effects {
             switch effect {
             case .send(let node, let message):
-                if case .assign(let key, _, _, _) = message, !isCongested(node, tx),
-                    let event = eventToSend(key, of: name, tx)
+                if case .assign(let key, _, _, _) = message, !mail.isCongested(node, watch, tx),
+                    let event = table.eventToSend(key, of: name, tx)
                 {
-                    send(.event(event), of: name, to: node)
+                    mail.send(.event(event), of: name, to: node, watch)
                 }
-                send(message, of: name, to: node)
+                mail.send(message, of: name, to: node, watch)
             case .look(let key): scheduleRescan(from: key, name, &tx)
             case .exhausted(let key, let attempt): exhausted.append((name, key, attempt))
             }
@@ -231,15 +220,15 @@ extension Queues {
         _ name: String, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
     ) {
-        guard let at = groups.index(forKey: name) else { return }
+        guard let at = table.groups.index(forKey: name) else { return }
         var effects: [LocalConsumers.Effect] = []
-        body(&groups.values[at].consumers, &effects)
+        body(&table.groups.values[at].consumers, &effects)
         touch(name)
         for effect in effects {
             switch effect {
-            case .send(let node, let message): send(message, of: name, to: node)
+            case .send(let node, let message): mail.send(message, of: name, to: node, watch)
             case .notify(let session): tx.clients.notifyWhenEmptied(session)
-            case .deliver(let key): groups.values[at].undelivered.append(key)
+            case .deliver(let key): table.groups.values[at].undelivered.append(key)
             }
         }
     }
@@ -283,25 +272,25 @@ extension Queues {
             deliveryWork = (tx.now, used + tx.meter.total - start)
             if tx.meter.isOver(turn) { lastServed = name }
         }
-        let keys = groups[name]?.undelivered ?? []
-        groups[name]?.undelivered = []
+        let keys = table.groups[name]?.undelivered ?? []
+        table.groups[name]?.undelivered = []
         undelivered.remove(name)
         defer { forgetDelivered(name) }
         for key in keys {
-            guard let delivery = groups[name]?.consumers.deliveries[key], delivery.event == nil else { continue }
+            guard let delivery = table.groups[name]?.consumers.deliveries[key], delivery.event == nil else { continue }
             guard !tx.meter.isOver(slice), !tx.meter.isOver(turn) else {
-                groups[name]?.undelivered.append(key)
+                table.groups[name]?.undelivered.append(key)
                 postponeDeliveries(of: name, tx)
                 continue
             }
             guard let (event, id) = tx.event(key, orCopy: received[name]?[key]) else {
-                groups[name]?.undelivered.append(key)
+                table.groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
                 undeliveredEnd = tx.events.index.end
                 continue
             }
             // Less than a quarter of the acknowledgement deadline remains, so return the event for a new attempt.
-            guard delivery.until.milliseconds(since: tx.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
+            guard delivery.until.milliseconds(since: tx.now) > (table.groups[name]?.options.ackDeadlineMs ?? 0) / 4
             else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
@@ -312,7 +301,7 @@ extension Queues {
             guard tx.events.isReadable(event, for: tx.clients.caller(of: delivery.session)) else {
                 // The group of an adapter belongs to one agent, so no other consumer waits for this event.
                 let isForOthers =
-                    groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter
+                    table.groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter
                     && tx.events.read(event, for: .node) { EventView($0)?.readersOnMixedTopic($0) } != nil
                 update(name, &tx) { consumers, effects in
                     guard isForOthers else { return consumers.returnUnreadable(key, into: &effects) }
@@ -321,13 +310,13 @@ extension Queues {
                 }
                 continue
             }
-            guard groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {
-                groups[name]?.undelivered.append(key)
+            guard table.groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {
+                table.groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
                 deliveriesDue = deliveriesDue ?? tx.now.advanced(milliseconds: 20)
                 continue
             }
-            guard groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter else {
+            guard table.groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter else {
                 tx.clients.send(event, to: delivery.session) { out in
                     out.append(constant: ",\"group\":")
                     out.append(json: name)
@@ -352,7 +341,7 @@ extension Queues {
 
     private mutating func forgetDelivered(_ name: String) {
         guard let events = received.removeValue(forKey: name), undelivered.contains(name) else { return }
-        let waiting = Set(groups[name]?.undelivered ?? [])
+        let waiting = Set(table.groups[name]?.undelivered ?? [])
         received[name] = events.filter { waiting.contains($0.key) }
     }
 
@@ -383,12 +372,12 @@ extension Queues {
                 break
             }
             matchingSteps +=
-                tx.events.read(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
+                tx.events.read(at: event.position, for: .node) { table.index.match(event.view, $0, into: &names) } ?? 0
             for name in names {
-                guard groups[name]?.backlog == nil, !tx.meter.isOver(offering), beginDeciding(name, tx) else {
+                guard table.groups[name]?.backlog == nil, !tx.meter.isOver(offering), beginDeciding(name, tx) else {
                     // Leave this event and later ones to a log scan. Make sure that the scan starts here, since one
                     // that is already scheduled may start later.
-                    groups[name]?.scan(from: event.position)
+                    table.groups[name]?.scan(from: event.position)
                     touch(name)
                     continue
                 }
@@ -401,8 +390,8 @@ extension Queues {
 
     /// Schedules a scan from this log position for all groups.
     mutating func scanLater(from position: Int) {
-        for name in groups.keys.sorted() {
-            groups[name]?.scan(from: position)
+        for name in table.groups.keys.sorted() {
+            table.groups[name]?.scan(from: position)
             touch(name)
         }
     }
@@ -411,31 +400,31 @@ extension Queues {
     private mutating func scheduleRescan(
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
-        guard let first = groups[name]?.decider.first(of: key.log) else { return }
-        let paged = groups[name]?.decider.paged[key.log] ?? 0
-        if key.sequence <= paged, groups[name]?.paging == nil { groups[name]?.paging = BacklogPaging() }
+        guard let first = table.groups[name]?.decider.first(of: key.log) else { return }
+        let paged = table.groups[name]?.decider.paged[key.log] ?? 0
+        if key.sequence <= paged, table.groups[name]?.paging == nil { table.groups[name]?.paging = BacklogPaging() }
         let floor = tx.events.firstHeldSequence(of: key.log) ?? .max
         if key.sequence < floor {
             // Of the entries below the floor, only those that retention has kept are left.
-            for open in groups[name]?.decider.openEntries(of: key.log) ?? []
+            for open in table.groups[name]?.decider.openEntries(of: key.log) ?? []
             where open.sequence > paged && open.sequence < floor && tx.events.position(of: open) == nil {
                 decide(name, .void(open), &tx)
             }
-            if max(key.sequence, first) < floor { groups[name]?.scan(from: 0) }
+            if max(key.sequence, first) < floor { table.groups[name]?.scan(from: 0) }
         }
         let from = max(key.sequence, floor, min(first, tx.events.head(of: key.log) + 1))
         guard let position = tx.events.entryPosition(log: key.log, sequence: from) else { return }
-        groups[name]?.scan(from: position)
+        table.groups[name]?.scan(from: position)
     }
 
     private mutating func scan(
         _ name: String, _ budget: inout Int, _ tx: inout Transaction
     ) {
-        guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
+        guard table.groups[name]?.isScanning == true, let backlog = table.groups[name]?.backlog else { return }
         var position = tx.events.nextStored(from: backlog)
         while position < tx.events.index.end {
-            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.acceptsEntries == true else {
-                groups[name]?.backlog = position
+            guard budget > 0, !tx.meter.isOver(slice), table.groups[name]?.acceptsEntries == true else {
+                table.groups[name]?.backlog = position
                 return
             }
             budget -= 1
@@ -443,7 +432,7 @@ extension Queues {
             look(at: position, nil, name, &tx)
             position = tx.events.nextStored(from: position + 1)
         }
-        groups[name]?.backlog = nil
+        table.groups[name]?.backlog = nil
     }
 
     /// Passes the event at a position to a group, if this node coordinates it and it belongs to the group. `known` is
@@ -453,17 +442,17 @@ extension Queues {
     ) {
         guard tx.events.holds(position), tx.events.index.jsonOffset(at: position) != nil else { return }
         let key = tx.events.entryKey(at: position)
-        guard groups[name]?.decider.isSettled(key) == false, !Receipts.isExpired(key.log, key.sequence, tx) else {
+        guard table.groups[name]?.decider.isSettled(key) == false, !Receipts.isExpired(key.log, key.sequence, tx) else {
             return
         }
-        guard key.sequence > groups[name]?.decider.paged[key.log] ?? 0 else { return }
-        let isOpen = groups[name]?.decider.attempt(of: key) != nil
-        guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
+        guard key.sequence > table.groups[name]?.decider.paged[key.log] ?? 0 else { return }
+        let isOpen = table.groups[name]?.decider.attempt(of: key) != nil
+        guard isOpen || table.groups[name]?.decider.coordinator(ofLog: key.log) == watch.view.me else { return }
         var affinity: Affinity?
-        if groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true,
+        if table.groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true,
             tx.events.index.isCanonicalOrStandIn(position)
         {
-            let (filter, isSticky) = (groups[name]?.filter, groups[name]?.options.sharing == .sticky)
+            let (filter, isSticky) = (table.groups[name]?.filter, table.groups[name]?.options.sharing == .sticky)
             affinity = tx.events.read(at: position, for: .node) { json in
                 guard let view = known ?? EventView(json), known != nil || filter?.matches(view, json) == true else {
                     return nil
@@ -472,7 +461,7 @@ extension Queues {
             }
         }
         if let affinity {
-            guard groups[name]?.acceptsEntries == true else { return groups[name]!.backlog = position }
+            guard table.groups[name]?.acceptsEntries == true else { return table.groups[name]!.backlog = position }
             decide(name, .found(key, position: position, affinity: affinity), &tx)
         } else if isOpen {
             decide(name, .void(key), &tx)

@@ -28,12 +28,8 @@ package struct Queues: Service, ~Copyable {
     /// If the two sides of a partition together create more groups than this, only the newest are used.
     package static let maximumGroups = 1_024
 
-    /// The groups by name. All keys satisfy `GroupName.isValid`.
-    var groups: [String: QueueGroup] = [:]
     /// Groups that were skipped because they are quarantined.
     var quarantined: Set<String> = []
-    /// Finds the groups whose filters match an event.
-    var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
     /// The name prefix of temporary groups, which an adapter creates for short-lived clients. A group named
     /// `<prefix><agent>/…` belongs to that agent, and is deleted after an hour without a consumer.
@@ -56,10 +52,6 @@ package struct Queues: Service, ~Copyable {
     private static let maximumArrived = 16_384
     /// Events that have used up their attempts, and need a dead letter.
     var exhausted: [(group: String, key: EntryKey, attempt: UInt32)] = []
-    /// `inbox` has the group messages that this node has yet to process, and `outbox` the encoded frames that it has
-    /// yet to send to each peer.
-    var inbox: [(from: ReplicaID, group: String, message: GroupMessage)] = []
-    var outbox: [ReplicaID: [[UInt8]]] = [:]
 
     /// Groups with activity since their last decisions.
     var touched: Set<String> = []
@@ -82,15 +74,6 @@ package struct Queues: Service, ~Copyable {
     /// Whether a group has changed since the last decisions.
     var isDue = true
 
-    private static let noNode = ReplicaID(0)
-    var view = ClusterView(me: noNode)
-    /// For each log with an absent writer: the start of the absence, by this node's clock.
-    var absentSince: [ReplicaID: Instant] = [:]
-    /// The next time at which a log with an absent writer becomes eligible for takeover.
-    var nextOrphan: Instant?
-    /// The change counts of members and logs at the time `view` was computed.
-    var seenMembers = -1
-    var seenLogs = -1
     /// Counters for metrics. `past` has the totals of deleted groups.
     var counters = (
         frames: 0, malformed: 0, scanned: 0, progressWrites: 0, progressBytes: 0, ignored: 0, pagedEvents: 0,
@@ -98,32 +81,31 @@ package struct Queues: Service, ~Copyable {
     )
 
     package static let exports: [ExportRule] = [.exportOnly(.group, .work)]
+    var mail = GroupMail()
+    var watch = ClusterWatch()
+    package var table = GroupTable()
 
     package init() { stale.noteEverything() }
 
     /// Resets the state when this node gets a new id, including its first one.
     mutating func followNodeID(_ tx: borrowing Transaction) {
-        guard view.me != tx.cluster.me else { return }
+        guard watch.view.me != tx.cluster.me else { return }
         let earlier = exchange(&self, with: Queues())
-        (view.me, temporaryPrefix, adapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.adapter)
+        (watch.view.me, temporaryPrefix, adapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.adapter)
         (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, 1)
         // If this is the node's first id, keep the messages that arrived before it was assigned.
-        if earlier.view.me == Self.noNode { (inbox, dropCount) = (earlier.inbox, 0) }
+        if earlier.watch.view.me == ClusterWatch.noNode { (mail.inbox, dropCount) = (earlier.mail.inbox, 0) }
     }
 
     func remove(_ name: String, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         try checkOwner(of: name, tx)
-        guard tx.documents.exists(Self.document(name)) else { throw Self.unknown(name) }
-        try checkMayChange(name, tx)
+        guard tx.documents.exists(GroupTable.document(name)) else { throw GroupTable.unknown(name) }
+        try table.checkMayChange(name, tx)
         try checkIsCreator(of: name, tx)
-        return try tx.put(Self.document(name), [.remove])
+        return try tx.put(GroupTable.document(name), [.remove])
     }
 
-    static func document(_ name: String) -> String { DocumentKind.group.name(Name(name)) }
-
-    package var count: Int { groups.count }
-
-    package func exists(_ name: String) -> Bool { groups[name] != nil }
+    package var count: Int { table.groups.count }
 
     func isTemporary(_ name: String) -> Bool { temporaryPrefix.map { name.utf8.starts(with: $0.utf8) } ?? false }
 
@@ -144,23 +126,6 @@ package struct Queues: Service, ~Copyable {
             .grantMissing, advice: "to change or delete it, ask an operator for the grant `manage group \(name)`")
     }
 
-    func group(_ name: String) throws(NodeError) -> QueueGroup {
-        guard GroupName.isValid(name), let group = groups[name] else { throw Self.unknown(name) }
-        return group
-    }
-
-    /// Throws unless the caller may settle the group's events or delete the group. Both take events away from
-    /// consumers, so they need the same grants as joining.
-    func checkMayChange(_ name: String, _ tx: borrowing Transaction) throws(NodeError) {
-        try tx.check(.write, .group, Name(name))
-        if let group = groups[name] { try tx.events.checkMayRead(all: group.filter) }
-    }
-
-    private static func unknown(_ name: String) -> NodeError {
-        .notFound(
-            "no queue group \(name.prefix(128)) is known at this node; a group is created by its first subscriber")
-    }
-
     // MARK: - Following
 
     package static let interests = Interests(
@@ -168,13 +133,13 @@ package struct Queues: Service, ~Copyable {
         frames: [.groups])
 
     /// Groups depend on the set of logs, and their deliveries wait for entries of any kind.
-    package var followsEverything: Bool { !groups.isEmpty }
+    package var followsEverything: Bool { !table.groups.isEmpty }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
-        case .document(.restore, _): for name in groups.keys.sorted() { touch(name) }
+        case .document(.restore, _): for name in table.groups.keys.sorted() { touch(name) }
         case .document(.access, _): if authors.note(change) { recheckSponsors() }
         case .document: break
         case .event(let event):
@@ -187,7 +152,7 @@ package struct Queues: Service, ~Copyable {
     }
 
     private mutating func recheckSponsors() {
-        for (name, group) in groups where group.sponsorship != .unneeded { stale.note(Name(name)) }
+        for (name, group) in table.groups where group.sponsorship != .unneeded { stale.note(Name(name)) }
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
@@ -201,8 +166,8 @@ package struct Queues: Service, ~Copyable {
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:
             // Write progress now, so that the nodes that take over know which events are settled.
-            for name in groups.keys.sorted() {
-                groups[name]?.mayWrite = tx.now
+            for name in table.groups.keys.sorted() {
+                table.groups[name]?.mayWrite = tx.now
                 touched.insert(name)
             }
         default: break
@@ -217,12 +182,11 @@ package struct Queues: Service, ~Copyable {
         do throws(DecodeError) {
             while cursor.remaining > 0 {
                 let (group, message) = try GroupMessage.next(&cursor, frame.span.bytes)
-                inbox.append((peer, group, message))
+                mail.inbox.append((peer, group, message))
             }
         } catch {
             counters.malformed += 1
             tx.cluster.closeLink(to: peer, "malformed queue group frame (\(error))")
         }
     }
-
 }

@@ -362,9 +362,9 @@ extension Models {
         if let permit = attempt.permit { try limits.release(permit, tokens: isSent ? usage?.total ?? 0 : nil, &tx) }
         for part in staysOpen ? [] : parts {
             try tx.with(Tasks.self) {
-                try $0.count(
+                try TaskUsage.count(
                     part.usage, by: attempt.agent, payers: attempt.payers, for: attempt.worker,
-                    isEstimated: ending.isEstimated, &$1)
+                    isEstimated: ending.isEstimated, &$0.registry, &$1)
             }
         }
         try settling.get()

@@ -63,7 +63,9 @@ extension Models {
         guard var call = calls[id] else { return }
         do throws(NodeError) {
             let agent = call.agent
-            guard let worker = try tx.with(Tasks.self, { try $0.worker(agent, of: task.id, token: task.token, $1) })
+            guard
+                let worker = try tx.with(
+                    Tasks.self, { try TaskUsage.worker(agent, of: task.id, token: task.token, &$0.registry, $1) })
             else {
                 guard tx.now.milliseconds(since: call.since) >= Self.lagMs else { return }
                 throw .forbidden(
@@ -75,7 +77,7 @@ extension Models {
             )
             // A gateway does not pay for the prompts that it runs.
             call.payers = worker.starters + (worker.agent == agent ? call.payers : Payers([worker.agent]))
-            call.executions = tx.reading(Workflows.self) { $0.ancestry(of: worker.execution) }
+            call.executions = tx.reading(Workflows.self) { Costs.ancestry(of: worker.execution, $0.executions) }
             calls[id] = call
         } catch {
             // The call keeps waiting while the details of a finished task are read.

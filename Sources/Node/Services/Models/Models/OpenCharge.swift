@@ -83,7 +83,9 @@ extension Models {
         guard report != nil || dueMs <= tx.nowMs else { return NextCheck(atMs: dueMs, isLive: true) }
         var worker: TaskWorker?
         if let task = charge.task {
-            worker = try tx.with(Tasks.self) { try $0.worker(charge.agent, of: task, token: charge.token, $1) }
+            worker = try tx.with(Tasks.self) {
+                try TaskUsage.worker(charge.agent, of: task, token: charge.token, &$0.registry, $1)
+            }
         }
         try tx.atomically { [worker] tx in
             var usages = [charge.usage]
@@ -100,9 +102,9 @@ extension Models {
             try tx.put(DocumentKind.modelCharge.name(id), [.remove])
             for usage in usages {
                 try tx.with(Tasks.self) {
-                    try $0.count(
+                    try TaskUsage.count(
                         usage, by: charge.agent, payers: charge.payers, for: worker,
-                        isEstimated: report?.isEstimated ?? true, &$1)
+                        isEstimated: report?.isEstimated ?? true, &$0.registry, &$1)
                 }
             }
         }

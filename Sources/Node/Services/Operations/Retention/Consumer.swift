@@ -69,7 +69,8 @@ struct Consumers: ~Copyable {
     /// The consumers that wait for the event at a position, and whether any has ever been due to get it.
     mutating func find(_ position: Int, _ tx: borrowing Transaction) -> (waiting: [Consumer], hasAny: Bool) {
         let mayBeAwaited = tx.retention.classify(position, &awaited) { kind, address in
-            kind == .message || queues.mayAwait(kind, address) || kind == .bus && workflows.mayAwait(topic: address, tx)
+            kind == .message || queues.table.mayAwait(kind, address)
+                || kind == .bus && workflows.waits.mayAwait(topic: address, &workflows.executions, tx)
                 ? 1 : 0
         }
         guard mayBeAwaited == 1 else { return ([], false) }
@@ -81,12 +82,13 @@ struct Consumers: ~Copyable {
                     owner: tx.events.sender(at: position))
                 return (mailboxes.awaits(position, for: mailbox.name, tx) ? [mailbox] : [], true)
             }
-            let groups = queues.groups(of: view, json, at: position, tx).sorted()
-            var waiting = groups.filter { queues.awaits(position, in: $0, tx) }.map {
-                Consumer(kind: .group, name: Name($0), owner: queues.owner(of: $0))
+            let groups = queues.table.groups(of: view, json, at: position, tx).sorted()
+            var waiting = groups.filter { queues.table.awaits(position, in: $0, tx) }.map {
+                Consumer(kind: .group, name: Name($0), owner: queues.table.owner(of: $0))
             }
             if view.kind == .bus {
-                waiting += workflows.executions(awaiting: view, json, at: position, tx).map {
+                waiting += workflows.waits.executions(awaiting: view, json, at: position, &workflows.executions, tx).map
+                {
                     Consumer(kind: .execution, name: $0.id, owner: $0.owner)
                 }
             }
@@ -103,7 +105,7 @@ struct Consumers: ~Copyable {
     /// A quick check for a consumer that `find` has returned for this position. False may also mean unknown.
     mutating func isStillWaiting(_ consumer: Consumer, for position: Int, _ tx: borrowing Transaction) -> Bool {
         switch consumer.kind {
-        case .group: queues.awaits(position, in: consumer.name.text, tx)
+        case .group: queues.table.awaits(position, in: consumer.name.text, tx)
         case .mailbox: mailboxes.awaits(position, for: consumer.name, tx)
         case .execution: false
         }
@@ -119,12 +121,13 @@ struct Consumers: ~Copyable {
     mutating func filterToRefuse(_ overflow: Overflow, _ tx: borrowing Transaction) -> Filter? {
         let (consumer, address) = (overflow.consumer, overflow.address)
         guard overflow.kind != .bus || !tx.retention.isReserved(address.span.bytes) else { return nil }
-        if consumer.kind == .group { return queues.blockingFilter(of: consumer.name.text) }
+        if consumer.kind == .group { return queues.table.blockingFilter(of: consumer.name.text) }
         guard consumer.kind != .mailbox || Mailboxes.mayBlock(consumer.name) else { return nil }
         var filter = Filter.everySEMPEvent
         let segments = address.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
         (filter.kind, filter.address) = (overflow.kind, AddressPattern(segments.map { .text(Array($0)) }))
-        return consumer.kind == .mailbox || workflows.mayRefuse(filter, for: consumer.name, tx) ? filter : nil
+        return consumer.kind == .mailbox
+            || workflows.waits.mayRefuse(filter, for: consumer.name, &workflows.executions, tx) ? filter : nil
     }
 
     /// Like `filterToRefuse`, for a consumer that has no space for the event at a position.
@@ -144,13 +147,13 @@ struct Consumers: ~Copyable {
     /// Whether a consumer could read the event at a position from this node's archive. Reserved topics are excluded, because a full
     /// disk could not stop their publishers.
     func maySpill(_ position: Int, of consumer: Consumer, _ tx: borrowing Transaction) -> Bool {
-        tx.retention.archivedThrough != nil && consumer.kind == .group && queues.maySpill(consumer.name.text)
-            && !queues.isDelivering(position, in: consumer.name.text, tx)
+        tx.retention.archivedThrough != nil && consumer.kind == .group && queues.table.maySpill(consumer.name.text)
+            && !queues.table.isDelivering(position, in: consumer.name.text, tx)
             && tx.retention.withAddress(at: position) { $0 != .bus || !tx.retention.isReserved($1) } == true
     }
 
     func isSpilled(_ position: Int, of consumer: Consumer, _ tx: borrowing Transaction) -> Bool {
-        consumer.kind == .group && queues.isSpilled(position, in: consumer.name.text, tx)
+        consumer.kind == .group && queues.table.isSpilled(position, in: consumer.name.text, tx)
     }
 
     mutating func spill(_ group: Consumer, through last: VersionVector, _ tx: inout Transaction) {

@@ -170,7 +170,8 @@ extension Retention {
         throws(NodeError)
     {
         let old = tx.retention.rules
-        guard let group = tx.reading(Queues.self, { $0.firstGroup { new.isLive(all: $0) && !old.isLive(all: $0) } })
+        guard
+            let group = tx.reading(Queues.self, { $0.table.firstGroup { new.isLive(all: $0) && !old.isLive(all: $0) } })
         else { return }
         throw .conflict(
             "the queue group \(group.shown) needs stored events on \(target.topic.shown); delete the group first")

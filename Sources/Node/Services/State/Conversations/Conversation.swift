@@ -28,7 +28,9 @@ struct OwnerChoice: JSONRecord {
     func resolve(to verb: Grant.Verb, _ tx: inout Transaction) throws(NodeError) -> (
         owner: ConversationOwner, ofTask: Name?
     ) {
-        if let task { return try tx.with(Tasks.self) { try $0.conversation(of: task, $1) } }
+        if let task {
+            return try tx.with(Tasks.self) { try TaskConversations.conversation(of: task, &$0.registry, $1) }
+        }
         let own = ConversationOwner(tx.caller)
         let chosen = owner.map { ConversationOwner(name: $0 == Owner.operator.name ? "" : $0) } ?? own
         if chosen != own {

@@ -30,14 +30,19 @@ struct UnownedConversations {
         }
         let names = keys.names(tx)
         guard let lastWrite = names.compactMap({ keys.stamp(of: $0, tx) }).max() else { return [] }
-        if turns == nil { turns = tx.reading(Tasks.self) { [isWanted] in $0.turns(where: isWanted, tx) } }
+        if turns == nil {
+            turns = tx.reading(Tasks.self) { [isWanted] in TaskConversations.turns(where: isWanted, $0.registry, tx) }
+        }
         var found = Set((turns?[id] ?? []).filter { $0.created < lastWrite }.map(\.starter))
         // A function may have chosen the id itself.
         for name in names.filter({ $0.hasPrefix("log/") }).suffix(Self.searchedEntries) {
             let entry = try keys.value(of: name, tx)
             tx.meter.charge(steps: entry?.valueCount ?? 0)
             for task in (entry?["values"]?.elements ?? []).compactMap({ $0["task"]?.string }) {
-                if let starter = tx.reading(Tasks.self, { $0.starter(of: Name(task), tx) }) { found.insert(starter) }
+                if let starter = tx.reading(Tasks.self, { TaskConversations.starter(of: Name(task), $0.registry, tx) })
+                {
+                    found.insert(starter)
+                }
             }
         }
         guard found.isEmpty else { return found }

@@ -21,7 +21,7 @@ extension Agents {
             """, tag: Workflows.tag, needs: [.all(.use, .task, ">"), .all(.read, .agent, ">")]
     ) { (agents: inout Self, page: Page<Name>, tx) -> Response<[AgentActivity]> in
         let registered = agents.ids(for: page, tx)
-        return try tx.with(Workflows.self) { try $0.activity(of: registered, page, $1) }
+        return try tx.with(Workflows.self) { try Activities.activity(of: registered, page, &$0.executions, $1) }
     }
 
     private static let manifestRoutes: [Route<Self>] = [

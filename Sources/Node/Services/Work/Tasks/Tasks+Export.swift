@@ -19,7 +19,7 @@ extension Tasks {
         else { throw NodeError.invalid("the task has no terms, or those of another id; export it again") }
         let prefix = TaskField.reward + "/"
         let shares = fields.filter { $0.name.hasPrefix(prefix) }
-        guard decider(of: state, decides: false, &tx).isAtRest,
+        guard TaskRegistry.decider(of: state, decides: false, &tx).isAtRest,
             try BoundedCounter(TaskField.reward, of: document.name, adding: Subtotals.counted(shares)).value <= 0
         else { return .unfinished }
         // The task arrives without the shares of its reward, so no node can pay them again.

@@ -25,13 +25,13 @@ extension Tasks {
 
     /// Whether a task that has ended still holds a reward or a permit, so that it can neither move nor be deleted.
     private static func isHeld(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        try holdsReward(task, tx) || WorkID.task(task).hasPermit(tx)
+        try Market.holdsReward(task, tx) || WorkID.task(task).hasPermit(tx)
     }
 
     /// The summary that replaces a task's details; nil if they must stay in memory.
     mutating func summaryToMove(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> JSONValue? {
-        guard let state = try find(task, tx) else { return nil }
-        let decider = Self.decider(of: state, decides: false, &tx)
+        guard let state = try registry.find(task, tx) else { return nil }
+        let decider = TaskRegistry.decider(of: state, decides: false, &tx)
         return try isSettled(decider, tx) ? TaskSummary(state).json : nil
     }
 
@@ -39,12 +39,12 @@ extension Tasks {
     /// in memory, or have just been read for the sake of late writes.
     mutating func loadSummary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Summarized? {
         // A cached task needs no summary, and the search for one would take longer with each commit of its journal.
-        guard !task.isStep, !board.posted.contains(task, tx), case let name = DocumentKind.task.name(task),
+        guard !task.isStep, !registry.board.posted.contains(task, tx), case let name = DocumentKind.task.name(task),
             let moved = try MovedDetails(of: name, tx), let created = tx.documents.created(name)
         else { return nil }
         let summary = try moved.summary(TaskSummary.jsonType)
-        if !moved.isAmended || board.index.all[task] == nil {
-            board.index.note(task, TaskIndex.Entry(summary, created: created))
+        if !moved.isAmended || registry.board.index.all[task] == nil {
+            registry.board.index.note(task, TaskIndex.Entry(summary, created: created))
         }
         guard moved.isAmended || tx.cluster.awaitsExamination(of: name) else {
             return Summarized(id: task, summary: summary, isBlocked: false)
@@ -62,7 +62,7 @@ extension Tasks {
 
     // MARK: - Retention
 
-    mutating func decide(_ task: Summarized, _ timerMs: UInt64?, _ tx: inout Transaction) -> NextCheck {
+    mutating func decide(summarized task: Summarized, _ timerMs: UInt64?, _ tx: inout Transaction) -> NextCheck {
         let dueMs = task.summary.endedMs.map { expire(task.id, endedMs: $0, timerMs, &tx) }
         guard task.isBlocked else { return NextCheck(atMs: dueMs, isLive: false) }
         return NextCheck(atMs: min(dueMs ?? .max, tx.nowMs + Self.searchAgainMs), isLive: true)
@@ -74,10 +74,12 @@ extension Tasks {
         let (name, keptMs) = (DocumentKind.task.name(task), tx.settings.keepFinishedMs)
         let dueMs = endedMs + keptMs
         guard timerMs != nil else { return dueMs }
-        if let untilMs = documents.keptUntilMs(task, dueMs: dueMs, keptMs: keptMs, tx) { return untilMs }
+        if let untilMs = registry.documents.keptUntilMs(task, dueMs: dueMs, keptMs: keptMs, tx) { return untilMs }
         guard tx.coordinator(of: name) == tx.cluster.me else { return dueMs }
         // Its children are deleted with it, and a detached one may have ended much later.
-        guard workflows.index.calls[WorkID.task(task).treeKey] == nil else { return tx.nowMs + Self.searchAgainMs }
+        guard registry.workflows.executions.index.calls[WorkID.task(task).treeKey] == nil else {
+            return tx.nowMs + Self.searchAgainMs
+        }
         do throws(NodeError) {
             if try !Self.isHeld(task, tx) { try tx.cluster.forgetFinished(name) }
         } catch {
@@ -91,21 +93,23 @@ extension Tasks {
     mutating func delete(_ deletion: Deletion, _ tx: inout Transaction) throws(NodeError) -> Response<DeletedWork> {
         if let task = deletion.task {
             let isWanted = deletion.matches(try checkIsDeletable(task, tx))
-            return .ok(try workflows.deleteForCaller(isWanted ? [.task(task)] : [], &tx))
+            return .ok(
+                try DeleteCommand.deleteForCaller(isWanted ? [.task(task)] : [], &registry.workflows.executions, &tx))
         }
-        let found = board.index.all.newest(DeletedWork.maximumCount + 1, before: nil) { task, entry in
+        let found = registry.board.index.all.newest(DeletedWork.maximumCount + 1, before: nil) { task, entry in
             deletion.matches(entry.summary) && Self.mayDelete(task, entry.summary, tx.caller)
-                && workflows.memberInUse(of: .task(task), tx) == nil && (try? !Self.holdsReward(task, tx)) == true
+                && registry.workflows.executions.memberInUse(of: .task(task), tx) == nil
+                && (try? !Market.holdsReward(task, tx)) == true
         }
-        return .ok(try workflows.deleteForCaller(found.map { .task($0) }, &tx))
+        return .ok(try DeleteCommand.deleteForCaller(found.map { .task($0) }, &registry.workflows.executions, &tx))
     }
 
     /// Reads no blob, so that a task with lost details can be deleted too.
     private mutating func summary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary? {
         guard let moved = try MovedDetails(of: DocumentKind.task.name(task), tx) else {
-            return try find(task, tx).map { TaskSummary($0) }
+            return try registry.find(task, tx).map { TaskSummary($0) }
         }
-        if moved.isAmended, let entry = board.index.all[task] { return entry.summary }
+        if moved.isAmended, let entry = registry.board.index.all[task] { return entry.summary }
         return try moved.summary(TaskSummary.jsonType)
     }
 
@@ -116,8 +120,8 @@ extension Tasks {
 
     private mutating func checkIsDeletable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary {
         guard !task.isStep else { throw .badQuery("id", "names a step; delete its execution instead") }
-        try check([.start, .use], task, tx)
-        guard let summary = try summary(of: task, tx) else { throw Self.unknown(task) }
+        try registry.check([.start, .use], task, tx)
+        guard let summary = try summary(of: task, tx) else { throw TaskRegistry.unknown(task) }
         guard Self.mayDelete(task, summary, tx.caller) else {
             throw .forbidden(
                 "only \(summary.createdBy.shown), its poster, may delete task \(task.shown); or ask an operator for the "
@@ -127,8 +131,8 @@ extension Tasks {
             throw .conflict(
                 "task \(task.shown) is \(summary.status.rawValue); first cancel it with DELETE /api/tasks/{id}")
         }
-        try workflows.checkIsUnused(.task(task), tx)
-        guard try !Self.holdsReward(task, tx) else {
+        try DeleteCommand.checkIsUnused(.task(task), &registry.workflows.executions, tx)
+        guard try !Market.holdsReward(task, tx) else {
             throw .conflict(
                 "task \(task.shown) cannot be deleted yet: its reward is not settled; retry when all members are reachable"
             )

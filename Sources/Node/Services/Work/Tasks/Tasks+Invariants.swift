@@ -8,8 +8,8 @@ extension Tasks {
     /// Traps if the indexes contradict each other, or if a cached task differs from its document. The costly checks take
     /// one task per call.
     package func checkInvariants(_ tx: borrowing Transaction) {
-        board.index.checkInvariants()
-        board.claims.checkInvariants()
+        registry.board.index.checkInvariants()
+        registry.board.claims.checkInvariants()
         let offeredCount = offered.values.reduce(0) { $0 + $1.count }
         precondition(offeredCount == owners.count, "\(offeredCount) offered tasks, but \(owners.count) have an owner")
         for task in proposals { precondition(owners[task] != nil, "the proposal for \(task.shown) has no owner") }
@@ -18,7 +18,7 @@ extension Tasks {
             precondition(offered[owner]?.contains(task) == true, "\(owner.shown) does not list its task \(task.shown)")
         }
         guard turn.isMultiple(of: Self.checkedTasks) else { return }
-        let recent = board.index.all.newest(Self.checkedTasks, before: nil) { _ in true }
+        let recent = registry.board.index.all.newest(Self.checkedTasks, before: nil) { _ in true }
         if !recent.isEmpty { checkCache(of: recent[turn / Self.checkedTasks % recent.count], tx) }
     }
 
@@ -28,7 +28,7 @@ extension Tasks {
     /// The cache applies fields in the order of their arrival, and a first read in the order of their names.
     private func checkCache(of task: Name, _ tx: borrowing Transaction) {
         let name = DocumentKind.task.name(task)
-        guard let version = tx.documents.version(of: name), let cached = board.posted[task, version],
+        guard let version = tx.documents.version(of: name), let cached = registry.board.posted[task, version],
             (try? MovedDetails(of: name, tx)) == nil, let created = tx.documents.created(name),
             let stored = try? TaskState(tx.documents.fields(of: name), created: created)
         else { return }

@@ -29,7 +29,7 @@ extension Tasks {
         var starters = Starters(caller)
         if isNew, let task = request.forTask {
             let nowMs = tx.nowMs
-            let inherited = try find(task, tx).flatMap {
+            let inherited = try registry.find(task, tx).flatMap {
                 $0.record.inherited($0.starters, of: task, created: $0.created, by: terms.createdBy, atMs: nowMs)
             }
             // A peer may have granted the claim.
@@ -47,7 +47,7 @@ extension Tasks {
     /// The caller with its rights over agents. `write task ID` includes all agents that are not denied, unless that grant
     /// is for a workflow of the same name, whose workers would take the task.
     private func poster(of task: Name, _ tx: borrowing Transaction) -> Caller {
-        guard !tx.caller.isOperator, tx.may(.write, .task, task), !Workflows.exists(task, tx) else {
+        guard !tx.caller.isOperator, tx.may(.write, .task, task), !Definitions.exists(task, tx) else {
             return tx.caller
         }
         return tx.caller.granted([Grant(.write, .agent, .everything)])
@@ -57,7 +57,7 @@ extension Tasks {
     private mutating func place(_ terms: TaskTerms, _ starters: Starters, _ tx: inout Transaction) throws(NodeError)
         -> Spent<TaskView>
     {
-        if var known = try board.posted.state(of: terms.id, tx) {
+        if var known = try registry.board.posted.state(of: terms.id, tx) {
             try tx.check(.use, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
@@ -82,7 +82,7 @@ extension Tasks {
             changes.append(TaskField.deniedModels.set(denials.map { String(decoding: $0.pattern.text, as: UTF8.self) }))
         }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
-        guard let reward = try Self.reserveReward(for: terms, &tx) else {
+        guard let reward = try Market.reserveReward(for: terms, &tx) else {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
         }
         changes += reward
@@ -92,7 +92,19 @@ extension Tasks {
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: state.terms.strict, &tx)
         }
-        try publish("TaskPosted", about: state, source: terms.createdBy, Posted(state), &tx)
+        try registry.publish("TaskPosted", about: state, source: terms.createdBy, Posted(state), &tx)
         return .done(.created(TaskView(state, tx), stamp: stamp))
     }
+}
+
+/// A request to post a task. It may be a task that the client has read, with the fields that the node has added.
+struct NewTask: JSONRecord {
+    var terms = TaskTerms(), status = TaskState.Status.open
+    var forTask: Name?
+
+    static let requestSchemaName: String? = "NewTask"
+    static let fields: [JSONField<Self>] = [
+        .inline(\.terms), .forTask(\.forTask), .field("status", \.status, .choice).echoed,
+        .readOnly(TaskView.fieldNames),
+    ]
 }

@@ -70,7 +70,7 @@ extension Tasks {
             coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) })
         ) { (service: inout Self, report: TaskReport<Body>, tx) -> Response<TaskView> in
             let stamp = try service.accept(report, &tx)
-            return .ok(try service.view(of: report.task, tx), stamp: stamp)
+            return .ok(try service.registry.view(of: report.task, tx), stamp: stamp)
         }
     }
 
@@ -93,7 +93,7 @@ extension Tasks {
     }
 
     static func reporter(_ named: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Name {
-        if tx.call.session != nil { _ = try worker(tx) }
+        if tx.call.session != nil { _ = try Deliveries.worker(tx) }
         return try tx.agent(or: named)
     }
 
@@ -103,9 +103,11 @@ extension Tasks {
         if case .remark(.log) = statement { return nil }
 
         _ = try Self.reporter(report.agent, tx)
-        var coordinator = try coordinator(of: task, needing: [.work], tx)
-        if report.body.token == nil { coordinator = try coordinator.bound(to: incarnation(of: task, tx), of: task, tx) }
-        let found = try find(task, tx)
+        var coordinator = try registry.coordinator(of: task, needing: [.work], tx)
+        if report.body.token == nil {
+            coordinator = try coordinator.bound(to: registry.incarnation(of: task, tx), of: task, tx)
+        }
+        let found = try registry.find(task, tx)
         let (terms, nowMs) = (found?.terms, tx.nowMs)
         if case .remark = statement {
             // Waiting for other entries could change the order of the pieces.
@@ -118,9 +120,9 @@ extension Tasks {
         coordinator.fallsBack = statement.isFinal && terms?.strict == false && terms?.reward == 0
         if case .peer = tx.call.client { return coordinator }
         guard statement.isFinal else { return coordinator }
-        flush(task, &tx)
+        outputs.flush(task, &tx)
 
-        if let session = tx.call.session, deliveries[task]?.session == session { deliveries[task]?.isReported = true }
+        if let session = tx.call.session { deliveries.noteReport(about: task, from: session) }
         return coordinator
     }
 
@@ -139,7 +141,7 @@ extension Tasks {
     private mutating func receipt<Body>(
         for report: TaskReport<Body>, stamp: HybridTimestamp? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Receipt>? {
-        let state = try state(of: report.task, tx)
+        let state = try registry.state(of: report.task, tx)
         let agent = state.agent(representedBy: try tx.agent(or: report.agent), token: report.body.token?.rawValue)
         let claim = try Self.claim(of: agent, report.body.token, in: state)
         guard !claim.isProposal else { return nil }
@@ -163,19 +165,19 @@ extension Tasks {
     }
 
     /// Returns the stamp of the write to the task, if there is one.
-    private mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
+    mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
         let (task, sender) = (report.task, try Self.reporter(report.agent, tx))
-        try check([.work], task, tx)
+        try registry.check([.work], task, tx)
         if let given = report.body.token {
-            try checkIsNotVoid(report.body.statement, about: task, by: sender, given, &tx)
+            try registry.checkIsNotVoid(report.body.statement, about: task, by: sender, given, &tx)
         }
-        guard var state = try find(task, tx) else {
+        guard var state = try registry.find(task, tx) else {
             throw NodeError.conflict(
                 "\(sender.shown) was not given \(task.shown); if it was claimed at another node, send "
                     + "the Hypha-Clock of that response")
         }
         let agent = state.agent(representedBy: sender, token: report.body.token?.rawValue)
-        if !state.record.wasGiven(to: agent) { try check([.use], task, tx) }
+        if !state.record.wasGiven(to: agent) { try registry.check([.use], task, tx) }
         // A gateway works for a prompt agent, whose capabilities are not its own.
         if agent == sender { try tx.agents.checkMayWork(for: state.terms.skills) }
         var token: FencingToken {
@@ -186,7 +188,7 @@ extension Tasks {
                 return token
             }
         }
-        if state.offer == nil, report.body.statement.isFinal { try tx.agents.check(agent) }
+        if state.needsRegisteredAgent, report.body.statement.isFinal { try tx.agents.check(agent) }
         let needsStopRecord =
             switch report.body.statement {
             case .fail: true
@@ -194,12 +196,15 @@ extension Tasks {
             case .complete, .suspend: try state.active?.covers(agent, token) != true
             case .heartbeat, .checkpoint, .remark: false
             }
-        if needsStopRecord, try noteStop(of: agent, try token, in: state, &tx) { state = try self.state(of: task, tx) }
+        if needsStopRecord, try TaskPermits.noteStop(of: agent, try token, in: state, registry, &tx) {
+            state = try self.registry.state(of: task, tx)
+        }
         switch report.body.statement {
         case .complete(let completion):
-            flush(task, &tx)
+            outputs.flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
-            let value = try completion.result ?? attempt.flatMap { try joinedOutput(of: state, $0, tx) } ?? .null
+            let value =
+                try completion.result ?? attempt.flatMap { try TaskFeed.joinedOutput(of: state, $0, tx) } ?? .null
             let output = TaskOutput(value: value, parts: completion.parts, metadata: completion.metadata)
             do throws(NodeError) {
                 return try end(
@@ -207,31 +212,31 @@ extension Tasks {
                     usage: completion.usage, &tx)
             } catch {
                 // Further attempts would only repeat the work and the refusal.
-                if error.code == .tooLarge, state.offer != nil, state.claimed?.firstToken == attempt?.token {
-                    try decide(.reject(error.message, .init(error)), self.state(of: task, tx), &tx)
+                if error.code == .tooLarge, !state.hasOwnDocument, state.claimed?.firstToken == attempt?.token {
+                    try registry.decide(.reject(error.message, .init(error)), self.registry.state(of: task, tx), &tx)
                 }
                 throw error
             }
         case .fail(let failure):
-            flush(task, &tx)
+            outputs.flush(task, &tx)
             let attempt = state.record.attempt(of: agent, try token)
             return try end(state, attempt, .fail(agent, try token, failure), usage: failure.usage, &tx)
         case .suspend(let suspension):
-            flush(task, &tx)
+            outputs.flush(task, &tx)
             let attempt = try suspension.usage.isEmpty ? nil : state.record.attempt(of: agent, token)
             return try end(
                 state, attempt, .suspend(agent, try token, journal: suspension.journal), usage: suspension.usage, &tx)
         case .heartbeat(let isWaiting):
-            try noteHeartbeat(of: agent, try token, in: state, &tx)
-            return try decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)
+            try TaskPermits.noteHeartbeat(of: agent, try token, in: state, registry, &tx)
+            return try registry.decide(.heartbeat(agent, try token, isWaiting: isWaiting), state, &tx)
         case .checkpoint(let value):
             let claim = try Self.claim(of: agent, report.body.token, in: state)
-            var decider = Self.decider(of: state, decides: true, &tx)
+            var decider = TaskRegistry.decider(of: state, decides: true, &tx)
             if claim.hasHeartbeats || state.terms.settings.heartbeatMs != nil, !state.status.isFinal {
-                try apply(.heartbeat(agent, claim.token), to: &decider, &tx)
+                try registry.apply(.heartbeat(agent, claim.token), to: &decider, &tx)
             }
-            try Self.closeReportedQuestion(of: state, &tx)
-            return try put(TaskField.note.set(value), in: state, &tx)
+            try TaskQuestions.closeReportedQuestion(of: state, &tx)
+            return try registry.put(TaskField.note.set(value), in: state, &tx)
         case .remark(let remark):
             try publish(remark, of: state, by: agent, report.body.token, &tx)
             return nil
@@ -244,14 +249,14 @@ extension Tasks {
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let attempt, !calls.isEmpty, !state.record.hasUsage(under: attempt.token) else {
-            return try decide(input, state, &tx)
+            return try registry.decide(input, state, &tx)
         }
         let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
-        try put(Self.usageField(attempt.token, tx).set(usage), in: state, &tx)
+        try registry.put(UsageRecord.field(attempt.token, tx).set(usage), in: state, &tx)
         try Spending.count(
-            usage, by: attempt.agent, in: state.offer?.listedWorkflow, isFirst: state.offer?.isWithoutUsage ?? false,
+            usage, by: attempt.agent, in: state.listedWorkflow, isFirst: state.beginsUsage,
             &tx)
-        return try decide(input, self.state(of: state.id, tx), &tx)
+        return try registry.decide(input, self.registry.state(of: state.id, tx), &tx)
     }
 
     private mutating func publish(
@@ -268,9 +273,11 @@ extension Tasks {
         case .output(let piece, let origin):
             var output = try buffer(tx)
             output.origin = origin
-            try add(piece, to: state.id, like: output, &tx)
-            try Self.closeReportedQuestion(of: state, &tx)
-        case .question(let question): try ask(question, under: Self.claim(of: agent, token, in: state), in: state, &tx)
+            try outputs.add(piece, to: state.id, like: output, &tx)
+            try TaskQuestions.closeReportedQuestion(of: state, &tx)
+        case .question(let question):
+            try TaskQuestions.ask(
+                question, under: Self.claim(of: agent, token, in: state), in: state, &outputs, &registry, &tx)
         case .log(let line):
             // A line may come from an earlier attempt, or after the result.
             let record = state.record

@@ -25,18 +25,23 @@ extension Workflows {
     private static func decide(
         workflow document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
     ) throws -> ImportDecision {
-        try check(name: document.key)
-        let known = Set(tx.documents.fields(of: document.name, prefix: versions.prefix).map(version(storedIn:)))
+        try Definitions.check(name: document.key)
+        let known = Set(
+            tx.documents.fields(of: document.name, prefix: Definitions.versions.prefix).map(
+                Definitions.version(storedIn:)))
         let missing = Set(
-            document.stored.filter { $0.name.hasPrefix(versions.prefix) && !known.contains(version(storedIn: $0)) }
-                .map(\.name))
-        for version in try versions.entries(in: document.stored) where missing.contains(version.field.name) {
+            document.stored.filter {
+                $0.name.hasPrefix(Definitions.versions.prefix) && !known.contains(Definitions.version(storedIn: $0))
+            }
+            .map(\.name))
+        for version in try Definitions.versions.entries(in: document.stored) where missing.contains(version.field.name)
+        {
             _ = try Workflow(version.value)
         }
-        _ = try deleted.value(in: document.stored)
-        let wanted = try Ownership(among: Ownership.all(.workflow, in: document.stored))?[current]
+        _ = try Definitions.deleted.value(in: document.stored)
+        let wanted = try Ownership(among: Ownership.all(.workflow, in: document.stored))?[Definitions.current]
             .value(in: document.stored)
-        let existing = try currentVersion(of: document.key, tx)
+        let existing = try Definitions.currentVersion(of: document.key, tx)
         if wanted == nil || wanted == existing, tx.documents.exists(document.name) {
             return missing.isEmpty
                 ? .present
@@ -48,14 +53,14 @@ extension Workflows {
         return options.decide(exists: existing != nil, isSame: false) { tx in
             // Another node may be collecting the deleted workflow.
             try tx.create(document.name, [], for: document.owner)
-            try document.replace(&tx) { $0.hasPrefix(versions.prefix) }
+            try document.replace(&tx) { $0.hasPrefix(Definitions.versions.prefix) }
         }
     }
 
     /// Writes the current definition again, because `unusedVersions` relies on it being the latest.
     private static func renewCurrentVersion(of document: ExportedDocument, _ tx: inout Transaction) throws {
-        guard let version = try currentVersion(of: document.key, tx) else { return }
-        for copy in tx.documents.fields(of: document.name, prefix: versions.prefix + version) {
+        guard let version = try Definitions.currentVersion(of: document.key, tx) else { return }
+        for copy in tx.documents.fields(of: document.name, prefix: Definitions.versions.prefix + version) {
             let owner = Owner(tx.documents.owner(of: copy.name, in: document.name))
             try tx.put(document.name, [.set(field: copy.name, value: copy.value)], for: owner)
         }
@@ -66,29 +71,29 @@ extension Workflows {
         schedule document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
     ) throws -> ImportDecision {
         let (name, fields) = (document.key, document.stored)
-        try Self.check(name: name)
+        try Definitions.check(name: name)
         guard let owner = try Ownership(among: Ownership.all(.schedule, in: fields)),
-            let plan = try owner[Self.plan].value(in: fields),
-            var pauseField = document.contents.first(where: { $0.name == owner[Self.plan].name })
+            let plan = try owner[Schedules.plan].value(in: fields),
+            var pauseField = document.contents.first(where: { $0.name == owner[Schedules.plan].name })
         else { throw NodeError.invalid("the schedule has no owner or plan; export it again") }
-        let old = try Self.findSchedule(name, tx)
-        let pauses = [old?.pause, try owner[Self.paused].value(in: fields)]
+        let old = try Schedules.findSchedule(name, tx)
+        let pauses = [old?.pause, try owner[Schedules.paused].value(in: fields)]
         let pause: Pause = pauses.contains(.byManager) ? .byManager : .byOwner
-        (pauseField.name, pauseField.value) = (owner[Self.paused].name, JSONValue.string(pause.rawValue).encoded())
-        let isStopped = try owner[Self.stopped].value(in: fields) != nil
+        (pauseField.name, pauseField.value) = (owner[Schedules.paused].name, JSONValue.string(pause.rawValue).encoded())
+        let isStopped = try owner[Schedules.stopped].value(in: fields) != nil
         let isSame = old?.json == plan.json
-        if old == nil, !isStopped, try Self.currentVersion(of: plan.workflow, tx) == nil {
+        if old == nil, !isStopped, try Definitions.currentVersion(of: plan.workflow, tx) == nil {
             return .omitted(reason: "its workflow is missing; import workflow/\(plan.workflow) too")
         }
         // Deleting a workflow stops its schedules, so they can be resumed once it is brought back.
         let isRevived = isSame && old?.stopped != nil && !isStopped && old?.author == owner.author
         return options.decide(exists: old != nil && !isRevived, isSame: isSame) { tx in
-            let removals = try Ownership.transfer(.schedule, name, to: nil, fields: Self.ownedFields, tx)
+            let removals = try Ownership.transfer(.schedule, name, to: nil, fields: Schedules.ownedFields, tx)
             if old == nil { try tx.create(document.name, [], for: document.owner) }
-            var schedule = document.filter { !$0.name.hasPrefix(Self.ran.prefix) && $0.name != pauseField.name }
+            var schedule = document.filter { !$0.name.hasPrefix(Schedules.ran.prefix) && $0.name != pauseField.name }
             schedule.contents.append(pauseField)
             let changes = removals + schedule.contents.map { .set(field: $0.name, value: $0.value) }
-            _ = try Self.change(name, from: old, old == nil ? .created : .changed, changes, &tx)
+            _ = try Schedules.change(name, from: old, old == nil ? .created : .changed, changes, &tx)
             // This charges the fields to their owners.
             try schedule.write(&tx)
         }
@@ -103,11 +108,13 @@ extension Workflows {
         for start in try ExecutionStart.ranked(in: fields, tx.meter) {
             let (terms, stored) = (start.value, DocumentKind.workflow.name(start.value.workflow))
             if terms.definition == nil,
-                tx.documents.fields(of: stored, prefix: Self.versions.prefix + terms.version).isEmpty
+                tx.documents.fields(of: stored, prefix: Definitions.versions.prefix + terms.version).isEmpty
             {
                 return .omitted(reason: "version \(terms.version) of its workflow is missing; import \(stored) too")
             }
-            starts.append(ExecutionStart(key: start.key, terms: terms, workflow: try workflow(of: terms, tx)))
+            starts.append(
+                ExecutionStart(
+                    key: start.key, terms: terms, workflow: try executions.definitions.workflow(of: terms, tx)))
         }
         guard !starts.isEmpty, let created = fields.map(\.stamp).min() else {
             throw NodeError.invalid("the execution has no terms; export it again")
@@ -121,12 +128,5 @@ extension Workflows {
         // After its retention, only a parent that awaits its outcome keeps it from being deleted.
         let isRetained = (execution.end?.atMs ?? 0) > tx.nowMs + 3_600_000 - min(tx.nowMs, tx.settings.keepFinishedMs)
         return isRetained ? .writeSeparately(write) : .write(write)
-    }
-
-    /// Whether an execution had ended before it was imported. Its outcome is final, whatever this cluster's events and other
-    /// executions are. Only a client's retry continues it.
-    static func isImportedHistory(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
-        guard let end = execution.end, end.atMs < tx.wallMs(of: execution.created) else { return false }
-        return OriginalTimes.exist(in: DocumentKind.execution.name(execution.id), tx.documents)
     }
 }

@@ -10,13 +10,15 @@ extension Workflows {
     /// Checks the index's sums, and the execution that this input has last updated in place.
     package func checkInvariants(_ tx: borrowing Transaction) {
         precondition(
-            index.bytes >= 0 && index.runningBytes.total >= 0,
-            "the executions have \(index.bytes) bytes, and the running ones \(index.runningBytes.total)")
-        guard let (id, at) = lastUpdate, at == tx.now, let cached = cache[id] else { return }
+            executions.index.bytes >= 0 && executions.index.runningBytes.total >= 0,
+            "the executions have \(executions.index.bytes) bytes, and the running ones \(executions.index.runningBytes.total)"
+        )
+        guard let (id, at) = executions.lastUpdate, at == tx.now, let cached = executions.cache[id] else { return }
         cached.checkInvariants()
         let name = DocumentKind.execution.name(id)
         var position = DocumentMap.ReadPosition()
-        guard cached.byteCount <= Self.maximumCheckedBytes, cache.version(of: id) == tx.documents.version(of: name),
+        guard cached.byteCount <= Self.maximumCheckedBytes,
+            executions.cache.version(of: id) == tx.documents.version(of: name),
             let fields = tx.documents.fields(of: name, after: &position),
             !fields.contains(where: { MovedDetails.isBookkeeping($0.name) }),
             let fresh = try? Execution(id, cached.terms, cached.workflow, created: cached.created, fields, Meter())

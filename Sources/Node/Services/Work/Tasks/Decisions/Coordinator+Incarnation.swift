@@ -23,20 +23,3 @@ extension Coordinator {
         return bound
     }
 }
-
-extension Tasks {
-    /// Like `coordinator(of:needing:_:)`, for a request without a fencing token.
-    mutating func boundCoordinator(
-        of task: Name, needing verbs: [Grant.Verb], attaching members: [(key: String, value: JSONValue)] = [],
-        _ tx: borrowing Transaction
-    ) throws(NodeError) -> Coordinator {
-        let unbound = try coordinator(of: task, needing: verbs, tx)
-        return try unbound.bound(to: incarnation(of: task, tx), of: task, attaching: members, tx)
-    }
-
-    /// A step has that of its execution, even before it is reached.
-    mutating func incarnation(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkIncarnation? {
-        try task.isStep
-            ? workflows.execution(ofStep: task, tx)?.0.incarnation : board.posted.state(of: task, tx)?.incarnation
-    }
-}

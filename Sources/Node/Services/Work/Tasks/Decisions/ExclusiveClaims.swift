@@ -13,8 +13,6 @@ extension TaskState {
     /// The node ends an attempt at its timeout. The worker stops a moment later, so that it does not count as lost.
     private static let timeoutGraceMs: UInt64 = 1_000
 
-    var isExclusive: Bool { terms.strict || terms.concurrencyKey != nil || offer?.isKeyed == true }
-
     /// How long the worker may continue after it has asked for this claim or renewal. Nil for other work.
     func stopAfterMs(under claim: TaskClaim, _ tx: borrowing Transaction) -> UInt64? {
         guard isExclusive else { return nil }

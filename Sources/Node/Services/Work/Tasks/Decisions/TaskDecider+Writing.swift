@@ -14,7 +14,7 @@ extension TaskDecider {
     var nextToken: FencingToken {
         if let last = state.claims.lastToken { return .next(after: last, by: cluster.me) }
         let first = state.incarnation?.firstToken ?? .next(after: nil, by: cluster.me)
-        if let void = state.offer?.lastVoidToken { return max(void.firstOfNextTerm, first) }
+        if let void = state.lastVoidToken { return max(void.firstOfNextTerm, first) }
         // Only the node that created the document begins with the first term, so a successor's tokens are higher.
         let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
         return cluster.me == creator ? first : .next(after: (first, creator), by: cluster.me)

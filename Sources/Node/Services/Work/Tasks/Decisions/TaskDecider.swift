@@ -17,7 +17,7 @@ struct TaskDecider: Sendable {
         case due(UInt64)
         /// An agent with the required skills claims the task or renews its claim. A nil `leaseMs` means the task's
         /// default. `at` is the connection of an agent that waits for work.
-        case claim(Name, leaseMs: UInt64?, at: Workers.Worker? = nil)
+        case claim(Name, leaseMs: UInt64?, at: Worker? = nil)
         /// The task is reserved for a bidder that is not connected.
         case award(Name)
         /// A majority has stored the proposed claim.
@@ -57,9 +57,8 @@ struct TaskDecider: Sendable {
     /// How many agents may be lost before each further loss counts as a failed attempt. A task that crashes its workers
     /// would otherwise never end.
     static let maximumLosses = 10
-    static let executionWasCancelled = "its execution was cancelled", timedOut = "timeout"
+    static let executionWasCancelled = "its execution was cancelled"
     private static let deadlineHasPassed = "its deadline has passed"
-    static func leaseHasEnded(of agent: Name) -> String { "the lease of \(agent.shown) has ended" }
 
     var state: TaskState
     let cluster: ClusterView
@@ -101,7 +100,7 @@ struct TaskDecider: Sendable {
     // MARK: - Commands
 
     private mutating func claim(
-        _ agent: Name, _ leaseMs: UInt64?, _ worker: Workers.Worker?, isAward: Bool = false,
+        _ agent: Name, _ leaseMs: UInt64?, _ worker: Worker?, isAward: Bool = false,
         into effects: inout [Effect]
     ) throws(NodeError) {
         try checkNotOver()
@@ -132,9 +131,9 @@ struct TaskDecider: Sendable {
         }
         try checkMajority()
         // The agent of a step was checked against its `Workers.Need`.
-        if state.offer == nil { try state.terms.checkIsFor(agent) }
+        if state.needsRegisteredAgent { try state.terms.checkIsFor(agent) }
         storeFinalInterruption(into: &effects)
-        let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
+        let token = state.unambiguous(nextToken, for: agent)
         var claim = TaskClaim(
             node: cluster.me, agent: agent, token: token, lease: Lease(untilMs: cluster.nowMs), state: .claimed,
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
@@ -142,7 +141,7 @@ struct TaskDecider: Sendable {
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
         (claim.version, claim.defaults) = (worker?.version, state.defaults)
         if worker?.agent != agent { claim.gateway = worker?.agent }
-        claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
+        claim.namesBasis = state.isDispatched && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
         if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
@@ -162,7 +161,7 @@ struct TaskDecider: Sendable {
     }
 
     mutating func renew(
-        _ claimed: TaskClaim, forMs ms: UInt64? = nil, at worker: Workers.Worker? = nil, isHeartbeat: Bool = false,
+        _ claimed: TaskClaim, forMs ms: UInt64? = nil, at worker: Worker? = nil, isHeartbeat: Bool = false,
         isWaiting: Bool? = nil, into effects: inout [Effect]
     ) throws(NodeError) {
         try checkMajority()
@@ -238,7 +237,7 @@ struct TaskDecider: Sendable {
     /// Whether the agent cannot learn of a proposed claim any more. It would get the claim only as the response to its
     /// request, which has failed long ago. Another node may have confirmed its own proposal, so that never counts.
     private func isUnknownToAgent(_ proposed: TaskClaim) -> Bool {
-        let isSentUnrequested = proposed.seat != nil || state.offer?.isDispatched == true
+        let isSentUnrequested = proposed.seat != nil || state.isDispatched
         return proposed.node == cluster.me && !isSentUnrequested && !proposed.lease.runs(at: cluster.nowMs)
     }
 
@@ -279,10 +278,10 @@ struct TaskDecider: Sendable {
         let isOver = isLate || state.record.isCompleted
         if own.contains(where: { !$0.isSuperseded && (isOver || !$0.isLate) }) { return .repeated }
         if state.record.isCompleted { return .afterAnotherResult }
-        if state.offer?.acceptsResult == false { return .unwanted }
+        if !state.acceptsResult { return .unwanted }
         guard isLate else { return .inTime }
         if state.record.lateResult != nil { return .afterAnotherResult }
-        return state.offer?.acceptsLateResult == true ? .lateButRecorded : .afterFailure
+        return state.acceptsLateResult ? .lateButRecorded : .afterFailure
     }
 
     /// Accepts the first result from any agent that has held a claim, because its work may have been expensive.
@@ -491,11 +490,11 @@ struct TaskDecider: Sendable {
             } else if state.isAmbiguous {
                 reopenAmbiguous(into: &effects)
             } else if let timeoutMs = state.timeoutMs(of: claimed), timeoutMs <= moment {
-                end(claimed, Self.timedOut, code: .timeout, into: &effects)
+                end(claimed, WorkFailure.timedOut, code: .timeout, into: &effects)
             } else if claimed.hasHeartbeats || state.cancellation != nil {
                 lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
             } else {
-                end(claimed, Self.leaseHasEnded(of: claimed.agent), code: .timeout, into: &effects)
+                end(claimed, WorkFailure.leaseHasEnded(of: claimed.agent), code: .timeout, into: &effects)
             }
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
             if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }

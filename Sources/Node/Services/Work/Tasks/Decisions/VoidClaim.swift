@@ -38,31 +38,3 @@ extension Offer {
         return max(token, last).firstOfNextTerm
     }
 }
-
-extension Tasks {
-    /// Throws 409 if a report fits a `VoidClaim`, after storing a result that may have to be undone.
-    func checkIsNotVoid(
-        _ statement: Statement, about task: Name, by agent: Name, _ token: FencingToken, _ tx: inout Transaction
-    ) throws(NodeError) {
-        guard task.isStep, let claim = try workflows.voidClaim(of: task, agent, token, tx) else { return }
-        if case .complete(let completion) = statement {
-            let output = TaskOutput(
-                value: completion.result ?? .null, parts: completion.parts, metadata: completion.metadata)
-            let isRepeated = claim.undoable.contains { place in place.record.results.contains { $0.output == output } }
-            if !isRepeated, let place = claim.undoable.first(where: { $0.record.results.isEmpty }),
-                let attempt = place.record.attempt(of: agent, token)
-            {
-                let cluster = ClusterView(&tx, decides: false, isStrict: false)
-                var result = TaskResult(of: attempt, output, at: cluster.nowMs)
-                result.isLate = true
-                let field = cluster.decisionField(place.address.prefix + TaskField.results.prefix, of: cluster.me)
-                let changes: [DocumentMap.Change] = [.set(field: field, value: result.encoded())]
-                try workflows.reserve(changes, for: task, tx)
-                _ = try tx.put(place.address.document, changes)
-            }
-        }
-        throw .conflict(
-            "\(agent.shown) was given token \(token.rawValue) of task \(task.shown) for work that a merge has made "
-                + "void, so this report does not count; stop working on it, and claim another task")
-    }
-}

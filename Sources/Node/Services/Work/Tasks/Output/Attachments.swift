@@ -15,7 +15,7 @@ enum Attachments {
     /// The kinds of documents that contain tasks.
     static let workKinds = [DocumentKind.task, DocumentKind(rawValue: "execution")]
     /// Limits the memory that a worker can take from the owner of a document. Further events stay until a purge.
-    private static let maximumCount = DocumentMap.maximumChanges
+    static let maximumCount = DocumentMap.maximumChanges
     private static let creation = JSONType<HybridTimestamp>.stamp
 
     /// Records an event that has just been published, if its data refers to a blob.

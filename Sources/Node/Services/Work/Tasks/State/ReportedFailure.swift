@@ -22,7 +22,7 @@ struct ReportedFailure: Equatable, JSONRecord {
     /// Nil if the report has only a reason.
     init?(_ report: FailureReport, about task: TaskState) {
         (error, operations, cleanedUp) = (report.error?.scrubbed, report.operations, report.cleanedUp)
-        if task.offer?.index ?? 0 >= Self.maximumTracebacks { error?.traceback = nil }
+        if task.position >= Self.maximumTracebacks { error?.traceback = nil }
         if self == ReportedFailure() { return nil }
     }
 }

@@ -8,7 +8,7 @@ import Spending
 struct Starters: Hashable, JSONRecord {
     /// The starters of a task whose agent has started other work for it. They cannot cancel that work, so they pay for it
     /// only while the agent has their task, and for `graceMs` afterwards.
-    fileprivate struct Delegation: Hashable, JSONRecord {
+    struct Delegation: Hashable, JSONRecord {
         var payers = Payers()
         /// The time of its creation tells the task from a later one with the same id.
         var task: Name = "", createdMs: UInt64 = 0
@@ -41,8 +41,8 @@ struct Starters: Hashable, JSONRecord {
     private static let graceMs: UInt64 = 600_000
 
     /// The oldest first. No name appears twice in these and `direct`.
-    fileprivate var delegations: [Delegation] = []
-    fileprivate var direct = Payers()
+    var delegations: [Delegation] = []
+    var direct = Payers()
 
     static let fields: [JSONField<Self>] = [
         .field("delegations", \.delegations, .record).omitting(json: "[]"), .required("direct", \.direct, .record),
@@ -98,10 +98,6 @@ struct Starters: Hashable, JSONRecord {
     }
 }
 
-extension TaskState {
-    var starters: Starters { offer?.starters ?? record.starters ?? Starters(Payers([poster])) }
-}
-
 extension TaskRecord {
     /// Those of the task's starters who pay for work that an agent starts now; nil if it has never claimed the task.
     func inherited(
@@ -110,21 +106,6 @@ extension TaskRecord {
         guard let attempt = attempts.last(where: { $0.agent == agent }) else { return nil }
         guard Starters.pay(for: attempt, in: self, atMs: nowMs) else { return Starters() }
         return starters.delegated(by: attempt.agent, of: task, created: created, atMs: nowMs)
-    }
-}
-
-extension Tasks {
-    /// The starters who pay for a model call that an attempt makes now.
-    mutating func payingStarters(of attempt: TaskAttempt, at state: TaskState, _ tx: borrowing Transaction)
-        throws(NodeError) -> Payers
-    {
-        guard Starters.pay(for: attempt, in: state.record, atMs: tx.nowMs) else { return Payers() }
-        var payers = state.starters.direct
-        for delegation in state.starters.delegations.reversed() {
-            guard delegation.covers(attempt.agent, try find(delegation.task, tx), atMs: tx.nowMs) else { break }
-            payers = delegation.payers + payers
-        }
-        return payers
     }
 }
 

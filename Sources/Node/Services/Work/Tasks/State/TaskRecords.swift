@@ -182,8 +182,8 @@ struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         set { connection = GrantConnection(newValue) }
     }
 
-    var worker: Workers.Worker? {
-        seat.map { Workers.Worker(connection: $0, agent: gateway ?? agent, instance: instance, version: version) }
+    var worker: Worker? {
+        seat.map { Worker(connection: $0, agent: gateway ?? agent, instance: instance, version: version) }
     }
 
     static let fields: [JSONField<Self>] = [

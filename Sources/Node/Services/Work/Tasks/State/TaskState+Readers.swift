@@ -5,15 +5,12 @@ import ServiceKit
 
 /// Who may read a task without the grant `read task` (docs/reference/ownership.md).
 extension TaskState {
-    /// Its poster, or the starter and definers of its execution.
-    var owners: [Name] { offer?.owners ?? [poster] }
-
     /// Its owners and latest workers, and while it is open, the agents that may claim it.
     var readers: EventReaders {
         let involved = owners + claims.map(\.agent)
         guard status == .open else { return EventReaders(involved) }
         var readers = EventReaders(involved + terms.reservedFor)
-        if terms.reservedFor.isEmpty, offer?.restrictions.isEmpty ?? true {
+        if terms.reservedFor.isEmpty, !isRestrictedByAuthors {
             readers.candidates = record.allowedAgents?.candidates(with: terms.skills) ?? .init(skills: terms.skills)
         }
         return readers

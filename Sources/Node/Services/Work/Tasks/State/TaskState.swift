@@ -30,11 +30,11 @@ struct TaskState: Equatable, Sendable {
 
     private var origin: Box<Origin>
     private var boxedRecord: Box<TaskRecord>
-    /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
+    /// For a suspended task: whether one of its waits has ended. `TaskRegistry.find` sets it.
     var hasOutcome = false
     /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
     var awaitsAbsentCallee = false
-    /// Whether it waits for the end of a `RestorePause`. `Tasks.find` sets it.
+    /// Whether it waits for the end of a `RestorePause`. `TaskRegistry.find` sets it.
     var isPausedByRestore = false
 
     init(
@@ -121,8 +121,6 @@ struct TaskState: Equatable, Sendable {
     var id: Name { terms.id }
     var poster: Name { terms.createdBy }
     var address: TaskAddress { origin.value.address }
-    /// The name against which grants are checked.
-    var subject: Name { offer?.workflow ?? id }
     var demand: Offer.Demand { origin.value.demand }
 
     var claims: [TaskClaim] { record.claims }
@@ -174,8 +172,6 @@ struct TaskState: Equatable, Sendable {
     var last: Name? { highest?.namedAgent }
     /// The claim did not reach its agent.
     var isReturned: Bool { !record.returned.isEmpty && claimed.map { record.wasReturned($0) } == true }
-    /// Whether deleted or void work has had its id.
-    var sharesID: Bool { incarnation != nil || offer?.voidAttempts.isEmpty == false }
     /// A report about the claim could also be about void work (`VoidClaim`).
     var isAmbiguous: Bool {
         guard let offer, !offer.voidAttempts.isEmpty, let claimed, claimed.isGranted else { return false }
@@ -201,10 +197,6 @@ struct TaskState: Equatable, Sendable {
         case .waiting: return .waiting
         }
     }
-
-    /// When a posted task has ended, in milliseconds since the Unix epoch. Nil for a step, which is kept with its
-    /// execution.
-    var endedMs: UInt64? { offer == nil && status.isFinal ? result?.atMs ?? highest?.atMs : nil }
 
     /// The coordinator's next deadline, in milliseconds since the Unix epoch.
     var dueMs: UInt64? {

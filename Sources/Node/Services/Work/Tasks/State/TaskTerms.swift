@@ -98,7 +98,7 @@ struct TaskTerms: Equatable, JSONRecord {
     enum Choice: String, CaseIterable, Sendable {
         /// The best reputation; ties go to the lowest load, then the lowest price.
         case best
-        /// A random choice, weighted by recent success at such tasks (`Tasks.sampleSuccessRate`).
+        /// A random choice, weighted by recent success at such tasks (`SkillSignals.sampleSuccessRate`).
         case signals
         /// The lowest bid.
         case bids
@@ -115,37 +115,6 @@ struct TaskTerms: Equatable, JSONRecord {
     } write: {
         .first($0)
     }
-
-    static let fields: [JSONField<Self>] = [
-        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly
-            .alias("_id"),
-        .computed("id", \.id, .anyName),
-        .field("created_by", \.createdBy, .name, "The agent that posts the task; the caller by default."),
-        .field("assigned_to", \.reservedFor, namesOrOne, "The agent or agents that may claim the task.").inputOnly,
-        .computed(
-            "assigned_to", \.reservedFor, names,
-            "The agents that may claim the task; after a claim, the assigned agent."),
-        .required("description", \.description, .text(bytes: 1...(64 << 10))),
-        .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
-        .field("deadline_at", \.deadlineMs, .optional(.time), "The deadline, which must be in the future.")
-            .alias("deadline"),
-        .inline(\.settings),
-        .field(
-            "retry_ms", \.retryMs, .integer(0...3_600_000),
-            "The delay after the first failure. It doubles with each further failure."),
-        .field("max_attempts", \.maxAttempts, .integer(1...1_000)),
-        .field(
-            "reward", \.reward, .integer(rewards),
-            "Credits for the agent that completes the task, reserved from the poster's account."),
-        .field(
-            "choose", \.choice, .choice,
-            "How the agent is chosen: `best` by reputation, load and price, by `signals`, or by the lowest of `bids`."),
-        .field(
-            "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
-            "With `choose: bids`, how long agents may bid; 5,000 by default."
-        ).omittingNull,
-        .concurrencyKey(\.concurrencyKey), .inline(\.input), .traceparent(\.trace),
-    ]
 
     init() {}
 
@@ -187,16 +156,35 @@ struct TaskTerms: Equatable, JSONRecord {
     }
 
     static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }
-}
 
-/// A request to post a task. It may be a task that the client has read, with the fields that the node has added.
-struct NewTask: JSONRecord {
-    var terms = TaskTerms(), status = TaskState.Status.open
-    var forTask: Name?
-
-    static let requestSchemaName: String? = "NewTask"
     static let fields: [JSONField<Self>] = [
-        .inline(\.terms), .forTask(\.forTask), .field("status", \.status, .choice).echoed,
-        .readOnly(TaskView.fieldNames),
+        .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly
+            .alias("_id"),
+        .computed("id", \.id, .anyName),
+        .field("created_by", \.createdBy, .name, "The agent that posts the task; the caller by default."),
+        .field("assigned_to", \.reservedFor, namesOrOne, "The agent or agents that may claim the task.").inputOnly,
+        .computed(
+            "assigned_to", \.reservedFor, names,
+            "The agents that may claim the task; after a claim, the assigned agent."),
+        .required("description", \.description, .text(bytes: 1...(64 << 10))),
+        .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
+        .field("deadline_at", \.deadlineMs, .optional(.time), "The deadline, which must be in the future.")
+            .alias("deadline"),
+        .inline(\.settings),
+        .field(
+            "retry_ms", \.retryMs, .integer(0...3_600_000),
+            "The delay after the first failure. It doubles with each further failure."),
+        .field("max_attempts", \.maxAttempts, .integer(1...1_000)),
+        .field(
+            "reward", \.reward, .integer(rewards),
+            "Credits for the agent that completes the task, reserved from the poster's account."),
+        .field(
+            "choose", \.choice, .choice,
+            "How the agent is chosen: `best` by reputation, load and price, by `signals`, or by the lowest of `bids`."),
+        .field(
+            "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
+            "With `choose: bids`, how long agents may bid; 5,000 by default."
+        ).omittingNull,
+        .concurrencyKey(\.concurrencyKey), .inline(\.input), .traceparent(\.trace),
     ]
 }

@@ -63,4 +63,8 @@ struct WorkFailure: Equatable, JSONRecord {
         }
         return clean
     }
+
+    static let timedOut = "timeout"
+
+    static func leaseHasEnded(of agent: Name) -> String { "the lease of \(agent.shown) has ended" }
 }

@@ -54,7 +54,7 @@ extension TaskState {
         var queue = inbox.queue
         guard status.isFinal, !queue.isEmpty else { return record.warnings(of: id) }
         // A task that has ended may keep another line than the leading one.
-        if offer == nil { queue.follow(record.line, of: nil) }
+        if hasOwnDocument { queue.follow(record.line, of: nil) }
         let unread = WorkWarning.unread(queue.unread.filter { $0.step == inbox.step }, task: id)
         return (unread.map { [$0] } ?? []) + record.warnings(of: id)
     }
@@ -109,8 +109,8 @@ extension TaskRecord {
         let nextNumbers = attempts.dropFirst().map(\.number) + [(decision?.attempt ?? 0) + 1]
         return zip(attempts, nextNumbers).filter { attempt, next in
             guard let error = attempt.error else { return false }
-            return next <= attempt.number || error == TaskDecider.timedOut
-                || error == TaskDecider.leaseHasEnded(of: attempt.agent)
+            return next <= attempt.number || error == WorkFailure.timedOut
+                || error == WorkFailure.leaseHasEnded(of: attempt.agent)
         }.map(\.0)
     }
 }

@@ -58,16 +58,3 @@ struct ForkPoint {
         return first
     }
 }
-
-extension Execution {
-    /// For a new fork: the basis that each step will have if the steps before it end as they did in the original. If they
-    /// end differently, a journal that was copied under that basis is void.
-    func expectedBases(following old: Execution) -> [Basis] {
-        var expected = self
-        for at in workflow.order {
-            if !steps[at].isOver { expected.steps[at] = old.steps[at] }
-            expected.steps[at].basis = expected.basisFromDependencies(of: at, Fuel()).tagged(undoTag(ofStep: at))
-        }
-        return expected.steps.map(\.basis)
-    }
-}

@@ -32,7 +32,7 @@ enum NameReservation {
         guard !tx.may(.manage, .task, name), try formerOwner.value(of: name, tx)?.isSame(as: tx.caller) != true else {
             return
         }
-        for caller in try callers(of: name, tx) where try !Workflows.definer(of: caller, tx).isSame(as: tx.caller) {
+        for caller in try callers(of: name, tx) where try !Definitions.definer(of: caller, tx).isSame(as: tx.caller) {
             throw .forbidden(
                 "workflow \(caller.shown) calls the deleted workflow \(name.shown); use another name, or ask an operator "
                     + "for the grant `manage task \(name.shown)`")

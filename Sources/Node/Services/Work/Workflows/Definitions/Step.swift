@@ -132,7 +132,7 @@ struct Step: Sendable {
             do throws(NodeError) { return try Expression(text) } catch { throw error.located(at: field) }
         }
         (when, forEach) = (try expression(given.when, "when"), try expression(given.forEach, "for_each"))
-        (maximumParallel, settings) = (given.maximumParallel ?? Execution.maximumParts, given.settings)
+        (maximumParallel, settings) = (given.maximumParallel ?? Workflow.maximumParts, given.settings)
         description = given.description.flatMap { (1...64 << 10).contains($0.utf8.count) ? $0 : nil }
         context = given.context.isEmpty ? nil : try Template(.object(given.context))
         for (key, value) in given.context where try Template(value).names.isEmpty {

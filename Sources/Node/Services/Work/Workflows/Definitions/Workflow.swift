@@ -177,6 +177,8 @@ struct Workflow: Sendable {
         }
         return order
     }
+
+    static let maximumParts = 10_000
 }
 
 extension Workflow {

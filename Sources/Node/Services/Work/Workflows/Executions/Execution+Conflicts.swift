@@ -42,57 +42,47 @@ extension Execution {
         }
         return found
     }
+}
 
-    func reportOverruled(_ tx: inout Transaction) throws(NodeError) {
-        func conflict(_ kind: Conflict.Kind, _ detail: String, kept: String, lost: String) -> Conflict {
-            Conflict(kind: kind, subject: id.text, detail: detail, kept: kept, lost: lost)
-        }
-        for change in unreportedOverruled {
-            let found =
-                switch change {
-                case .status(let status):
-                    conflict(.overruledEnding, "status", kept: expectedStatus.rawValue, lost: status.rawValue)
-                case .output: conflict(.overruledEnding, "output", kept: "its current output", lost: "another output")
-                case .start(_, let step, let other):
-                    conflict(.doubleStart, step, kept: terms.workflowAndVersion, lost: other)
-                case .line(let line, let part): line.conflict(in: id, part: part)
-                }
-            try tx.report(found, in: DocumentKind.execution.name(id), as: change.key)
-        }
-    }
-
+/// Finds and reports the conflicts that a partition has left in an execution.
+enum ExecutionConflicts {
     /// The results and timeouts since a time that a merge has overruled, for the report after a partition.
-    func conflicts(in parts: Set<String>, sinceMs: UInt64) -> [Conflict] {
+    static func conflicts(in parts: Set<String>, sinceMs: UInt64, _ execution: Execution) -> [Conflict] {
         var found: [Conflict] = []
         func describe(_ agent: Name, _ token: FencingToken) -> String {
             "done\(agent.isEmpty ? "" : " by \(agent)"), token \(token.rawValue)"
         }
         for part in parts.sorted() {
-            let (kept, failure, task) = (result(part), failure(part), task(part))
+            let (kept, failure, task) = (execution.result(part), execution.failure(part), execution.task(part))
             func note(_ kind: Conflict.Kind, kept text: String? = nil, lost: String) {
                 let progress =
-                    isRunning(part) ? "running" : decision(part) == nil && task == nil ? "not done" : "waiting"
+                    execution.isRunning(part)
+                    ? "running" : execution.decision(part) == nil && task == nil ? "not done" : "waiting"
                 let state = text ?? kept.map { describe($0.agent, $0.token) } ?? failure?.reason ?? progress
-                found.append(Conflict(kind: kind, subject: id.text, detail: part, kept: state, lost: lost))
+                found.append(Conflict(kind: kind, subject: execution.id.text, detail: part, kept: state, lost: lost))
             }
             let repeated: Conflict.Kind = kept == nil ? .voidResult : .doubleExecution
-            for other in ((results[part] ?? []) + (voidResults[part] ?? [])).sorted(by: { $0.stamp < $1.stamp })
+            for other in ((execution.results[part] ?? []) + (execution.voidResults[part] ?? [])).sorted(by: {
+                $0.stamp < $1.stamp
+            })
             where other.stamp != kept?.stamp && other.atMs >= sinceMs {
                 if !other.agent.isEmpty { note(repeated, lost: describe(other.agent, other.token)) }
                 if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
             }
             let lost =
-                tasks[part]?.records.flatMap {
-                    $0.key == tasks[part]?.basis ? $0.value.losingResults : $0.value.results
+                execution.tasks[part]?.records.flatMap {
+                    $0.key == execution.tasks[part]?.basis ? $0.value.losingResults : $0.value.results
                 } ?? []
             for other in lost.sorted(by: { ($0.token, $0.agent) < ($1.token, $1.agent) })
             where !other.isLate && other.writtenMs >= sinceMs {
                 note(repeated, lost: describe(other.agent, other.token))
             }
-            found += task?.journalConflicts(in: id, part: part, sinceMs: sinceMs, reported: reported) ?? []
+            found +=
+                task?.journalConflicts(in: execution.id, part: part, sinceMs: sinceMs, reported: execution.reported)
+                ?? []
             guard failure == nil else { continue }
-            let round = round(ofPart: part)
-            for other in decisions[part] ?? []
+            let round = execution.round(ofPart: part)
+            for other in execution.decisions[part] ?? []
             where other.round >= round && other.isProvisional && other.state == .failed && other.atMs >= sinceMs {
                 note(.overruledTimeout, lost: other.reason ?? "timeout")
             }
@@ -102,5 +92,23 @@ extension Execution {
             }
         }
         return found
+    }
+
+    static func reportOverruled(_ execution: Execution, _ tx: inout Transaction) throws(NodeError) {
+        func conflict(_ kind: Conflict.Kind, _ detail: String, kept: String, lost: String) -> Conflict {
+            Conflict(kind: kind, subject: execution.id.text, detail: detail, kept: kept, lost: lost)
+        }
+        for change in execution.unreportedOverruled {
+            let found =
+                switch change {
+                case .status(let status):
+                    conflict(.overruledEnding, "status", kept: execution.expectedStatus.rawValue, lost: status.rawValue)
+                case .output: conflict(.overruledEnding, "output", kept: "its current output", lost: "another output")
+                case .start(_, let step, let other):
+                    conflict(.doubleStart, step, kept: execution.terms.workflowAndVersion, lost: other)
+                case .line(let line, let part): line.conflict(in: execution.id, part: part)
+                }
+            try tx.report(found, in: DocumentKind.execution.name(execution.id), as: change.key)
+        }
     }
 }

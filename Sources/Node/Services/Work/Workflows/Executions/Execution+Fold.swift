@@ -170,7 +170,7 @@ extension Execution {
     /// The question is no part of the basis, so the work of later steps counts again once it has the same outcome.
     private mutating func bindApproval(_ part: Part, keeping basis: Basis, _ fuel: Fuel) {
         guard case .approval(let question, _, _, _) = work(part) else { return }
-        let text = try? question.render(in: scope(part, fuel), limit: Workflows.maximumQuestionBytes)
+        let text = try? question.render(in: scope(part, fuel), limit: Executions.maximumQuestionBytes)
         questions[part.name] = text.map { Basis(digesting: $0) } ?? Self.unknownQuestion
         setAsideVoid(part.name, keeping: basis)
     }
@@ -234,9 +234,9 @@ extension Execution {
         guard let list = step.forEach else { return StepState(hasBegun: true) }
         let value = try list.value(in: scope(ofStep: at, fuel))
         if value.isBlobReference { throw .insideBlob("for_each") }
-        guard let items = value.elements, items.count <= Self.maximumParts else {
+        guard let items = value.elements, items.count <= Workflow.maximumParts else {
             throw .evaluation(
-                "for_each: expected an array of at most \(Self.maximumParts) elements, found \(value.phrase)")
+                "for_each: expected an array of at most \(Workflow.maximumParts) elements, found \(value.phrase)")
         }
         try fuel.spend(steps: 10 * items.count)
         return StepState(hasBegun: true, items: items)

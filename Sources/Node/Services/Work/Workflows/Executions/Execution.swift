@@ -97,7 +97,6 @@ struct Execution: Sendable {
     static let maximumWeight = 1_000_000
     /// The weight of journals that does not count toward that, so that a function with a full journal can store its result.
     private static let journalAllowance = 750_000
-    static let maximumParts = 10_000
 
     let id: Name
     private let boxedTerms: Box<ExecutionTerms>, boxedWorkflow: Box<Workflow>

@@ -117,7 +117,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var basis = Basis.start
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
-    var descendants = Workflows.maximumDescendants
+    var descendants = Executions.maximumDescendants
     /// Nil if the author is the only starter.
     var storedStarters: Starters?
     /// Nil if it counts for the author's own account.
@@ -132,11 +132,11 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var owner: Owner { account.starter }
 
     /// The workflow in the topics of its events and log lines.
-    var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
+    var listedWorkflow: Name { isForPostedTask ? Definitions.unnamed : workflow }
 
     /// Its name for people. A run of one agent has no workflow of its own, and a call has that of its caller.
     func title(_ parsed: Workflow?) -> Name {
-        (workflow == Workflows.unnamed || call != nil ? parsed?.soleAgent : nil) ?? workflow
+        (workflow == Definitions.unnamed || call != nil ? parsed?.soleAgent : nil) ?? workflow
     }
 
     /// The caller who defined its own workflow.
@@ -149,9 +149,10 @@ struct ExecutionTerms: Equatable, JSONRecord {
 
     /// Refuses a child that would be nested too deeply.
     func checkDepth() throws(NodeError) {
-        guard depth >= Workflows.maximumDepth else { return }
+        guard depth >= Executions.maximumDepth else { return }
         throw NodeError(
-            .tooLarge, "the limit of \(Workflows.maximumDepth) levels of nested workflows is reached; use fewer levels")
+            .tooLarge, "the limit of \(Executions.maximumDepth) levels of nested workflows is reached; use fewer levels"
+        )
     }
 
     /// The author is the only definer unless others are stored.
@@ -170,7 +171,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("input", \.input, .json), .field("by", \.by, .anyName), .field("author", \.storedAuthor, .record),
         .ifSet("definers", \.storedDefiners, .list(of: .record)), .ifSet("parent", \.parent, .text),
         .field("depth", \.depth, .integer(0...1 << 16)).omitting(json: "0"),
-        .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
+        .field("descendants", \.descendants, .count).omitting(json: "\(Executions.maximumDescendants)"),
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
         .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .moment).omitting(json: "0"),
         .ifSet("schedule_version", \.scheduleVersion, .record),

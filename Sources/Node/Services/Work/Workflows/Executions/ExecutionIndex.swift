@@ -182,7 +182,8 @@ struct ExecutionIndex: Sendable {
 
     /// The first execution of the tree in which an execution is nested (`ParentLink.isNested`).
     func root(of id: Name) -> Name {
-        (0..<Workflows.maximumDepth).reduce(id) { id, _ in all[id]?.parent.flatMap { $0.isNested ? $0.id : nil } ?? id }
+        (0..<Executions.maximumDepth).reduce(id) { id, _ in all[id]?.parent.flatMap { $0.isNested ? $0.id : nil } ?? id
+        }
     }
 
     /// Removes a part from `awaitingMemory`, or with nil all parts of the execution.

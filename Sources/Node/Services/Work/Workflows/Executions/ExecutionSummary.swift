@@ -104,3 +104,14 @@ struct ExecutionSummary: JSONRecord {
             hasWarnings: status.isFinal && !execution.warnings.isEmpty)
     }
 }
+
+/// How far agents have got with an execution and its children.
+enum RunProgress: String, CaseIterable, Comparable {
+    /// Nodes may have started children, waits and approvals, but no agent has a step and no approver has answered.
+    case untouched
+    /// A coordinator has assigned a step to an agent at another node, which may yet return it undelivered.
+    case assigned
+    case begun
+
+    static func < (a: Self, b: Self) -> Bool { a != b && (a == .untouched || b == .begun) }
+}

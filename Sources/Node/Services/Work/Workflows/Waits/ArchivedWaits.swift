@@ -142,12 +142,3 @@ struct ArchivedWaits: Sendable {
     /// Makes all waits search again, and returns their executions.
     @discardableResult mutating func restart() -> [Name] { exchange(&searches, with: [:]).keys.sorted() }
 }
-
-extension Workflows {
-    /// Checks the waits and the open requests of an execution again.
-    mutating func recheckWaits(of key: Name) {
-        agendas[key]?.isStale = true
-        documents.recheck(key)
-        if requesters.contains(key) { changedSteps.executions.append(key) }
-    }
-}

@@ -77,7 +77,7 @@ struct AwaitedEvents: Sendable {
         case .everything: self = AwaitedEvents()
         case .document(.execution, let id):
             stale?.insert(id)
-            if stale?.count ?? 0 > Workflows.runningLimit.standard { self = AwaitedEvents() }
+            if stale?.count ?? 0 > Executions.runningLimit.standard { self = AwaitedEvents() }
         case .document, .event: break
         }
     }
@@ -147,12 +147,13 @@ struct AwaitedEvents: Sendable {
     fileprivate func author(of id: Name) -> Author? { waiters[id]?.author }
 }
 
-extension Workflows {
+extension Waits {
     /// Whether some execution may wait for events on a topic, which is given as canonical text.
-    package mutating func mayAwait(topic: RawSpan, _ tx: borrowing Transaction) -> Bool {
+    package mutating func mayAwait(topic: RawSpan, _ executions: inout Executions, _ tx: borrowing Transaction) -> Bool
+    {
         for id in awaited.stale?.sorted() ?? tx.keys(of: .execution) {
-            let isOver = index.all[id]?.status.isFinal == true && awaited.stale == nil
-            awaited.update(id, isOver ? nil : try? findUnlessMoved(id, tx))
+            let isOver = executions.index.all[id]?.status.isFinal == true && awaited.stale == nil
+            awaited.update(id, isOver ? nil : try? executions.findUnlessMoved(id, tx))
         }
         awaited.stale = []
         return awaited.includes(topic: topic)
@@ -160,9 +161,10 @@ extension Workflows {
 
     /// For each author, one execution that needs a bus event to end a wait, now or in a later step.
     package mutating func executions(
-        awaiting event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction
+        awaiting event: EventView, _ json: RawSpan, at position: Int, _ executions: inout Executions,
+        _ tx: borrowing Transaction
     ) -> [(id: Name, owner: Owner)] {
-        guard mayAwait(topic: json.extracting(event.address), tx),
+        guard mayAwait(topic: json.extracting(event.address), &executions, tx),
             let topic = Name(canonical: json.extracting(event.address))
         else { return [] }
         let correlation = Name(canonical: json.extracting(event.correlation))
@@ -171,9 +173,11 @@ extension Workflows {
 
     /// Whether the backlog of an execution may hold up the publishers of a filter's events, by the current grants of
     /// the caller who started it.
-    package mutating func mayRefuse(_ filter: Filter, for id: Name, _ tx: borrowing Transaction) -> Bool {
-        guard let author = awaited.author(of: id) ?? (try? execution(id, for: .node, tx))?.terms.author,
-            let caller = try? authors.caller(author, tx)
+    package func mayRefuse(_ filter: Filter, for id: Name, _ executions: inout Executions, _ tx: borrowing Transaction)
+        -> Bool
+    {
+        guard let author = awaited.author(of: id) ?? (try? executions.execution(id, for: .node, tx))?.terms.author,
+            let caller = try? executions.authors.caller(author, tx)
         else { return false }
         return tx.retention.mayRefuse(filter, for: caller)
     }

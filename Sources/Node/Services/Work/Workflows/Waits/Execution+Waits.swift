@@ -31,7 +31,7 @@ extension Execution {
                         correlation: correlation.map { text($0, part, of: step) }))
             } else if case .request = work, let part, let claim = task(part.name)?.claimed {
                 let asked = correlation(part, attempt: claim.attempt, namesBasis: claim.namesBasis)
-                all.insert(AwaitedEvent(topic: .exactly(Workflows.answerTopic), correlation: .exactly(asked)))
+                all.insert(AwaitedEvent(topic: .exactly(Executions.answerTopic), correlation: .exactly(asked)))
             }
         }
         for part in openParts.values { add(work(part), part, of: part.step) }
@@ -69,13 +69,19 @@ extension Execution {
     var waitCount: Int {
         steps.indices.reduce(0) {
             if case .event = workflow.steps[$1].work {
-                $0 + (steps[$1].items?.count ?? (workflow.steps[$1].forEach == nil ? 1 : Self.maximumParts))
+                $0 + (steps[$1].items?.count ?? (workflow.steps[$1].forEach == nil ? 1 : Workflow.maximumParts))
             } else {
                 $0
             }
         }
     }
 
+    /// Whether an approval has had another question than its current one, as after a merge.
+    func hasAskedAnother(in part: String) -> Bool {
+        ((decisions[part] ?? []) + (voidDecisions[part] ?? [])).contains {
+            $0.isAskedAgain || $0.question != nil && $0.question != questions[part]
+        }
+    }
 }
 
 extension JSONValue {

@@ -7,7 +7,7 @@ import ServiceKit
 ///
 /// One event ends one wait of a function, although each wait is an execution of its own. A wait skips the events that its
 /// siblings hold. Two coordinators may still take the same one, so the journal has the last word: it accepts an event
-/// once, and the other wait then continues (`Workflows.returnEvents`).
+/// once, and the other wait then continues (`Waits.returnEvents`).
 struct HeldEvents: Sendable {
     private struct Key: Hashable, Sendable { let task: Name, event: Name }
 
@@ -69,26 +69,5 @@ extension Execution {
     var eventMarks: [(part: String, mark: EventMark)] {
         guard terms.call != nil else { return [] }
         return results.keys.sorted().compactMap { part in result(part)?.event.map { (part, $0) } }
-    }
-}
-
-extension Workflows {
-    mutating func eventFinder(for execution: Execution, _ tx: borrowing Transaction) throws(NodeError) -> EventFinder {
-        guard let link = execution.parent, link.call != nil, let caller = try callingTaskUnlessMoved(link.task, tx)
-        else {
-            return EventFinder(for: execution, skipping: nil)
-        }
-        return EventFinder(for: execution, skipping: ReceivedEvents(by: caller, task: link.task, child: execution.id))
-    }
-
-    /// Opens the waits of a call again if another call has delivered their events to the same function.
-    mutating func returnEvents(_ decider: ExecutionDecider, _ tx: borrowing Transaction) throws(NodeError)
-        -> [ExecutionDecider.Effect]
-    {
-        let (execution, marks) = (decider.execution, decider.execution.eventMarks)
-        guard !marks.isEmpty, let link = execution.parent, let call = link.call,
-            let caller = try callingTaskUnlessMoved(link.task, tx), caller.awaits(execution.id, call)
-        else { return [] }
-        return marks.filter { $0.mark.id.map(caller.line.consumed.contains) == true }.map { decider.waitAgain($0.part) }
     }
 }
