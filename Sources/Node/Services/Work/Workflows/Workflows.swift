@@ -153,6 +153,11 @@ package struct Workflows: Service, ~Copyable {
         }
     }
 
+    /// See `Steps.response`. `Tasks` reaches this service through a reference, which lends only one part at a time.
+    mutating func response(to task: Name, attempt: TaskAttempt, _ tx: borrowing Transaction) -> DispatchResponse? {
+        Steps.response(to: task, attempt: attempt, &waits, &executions, tx)
+    }
+
     // MARK: - Following the log
 
     package var followedEvents: EventKinds {

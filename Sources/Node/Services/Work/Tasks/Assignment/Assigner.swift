@@ -135,9 +135,7 @@ struct Assigner: ~Copyable, Sendable {
         guard state.results.isEmpty, let attempt = state.record.attempts.last else { return false }
         if state.isAmbiguous(attempt) { return false }
         let isRunning = state.claimed?.firstToken == attempt.token
-        switch Steps.response(
-            to: state.id, attempt: attempt, &registry.workflows.waits, &registry.workflows.executions, tx)
-        {
+        switch registry.workflows.response(to: state.id, attempt: attempt, tx) {
         case .result(let value):
             do throws(NodeError) {
                 return try registry.apply(
