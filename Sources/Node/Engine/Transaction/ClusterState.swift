@@ -158,13 +158,24 @@ package struct ClusterState: ~Copyable, EngineView {
         guard !gone.isEmpty, !engine.kernel.isAwaitingJoin else { return nil }
         let (roster, needsRemoval) = (engine.kernel.cluster.roster, needsRemoval())
         gone.removeAll {
-            roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAllWrites(outside: roster)
+            let lacksRemoval = needsRemoval && !removed.contains($0)
+            return roster.contains($0) || lacksRemoval || mayStillDeliver($0) || !knowsAllWrites(outside: roster)
         }
         // Choose the heir by rendezvous hashing over the roster. The coordinator would be unsafe: it depends on the
         // health of members, on which two nodes may briefly disagree.
         let hash = XXH64.hash(Array(document.utf8).span.bytes)
         let heirs = roster.members.map { (XXH64.avalanche(hash ^ $0.replica.rawValue), $0.replica) }
         return heirs.max(by: <).map { (gone, $0.1) }
+    }
+
+    /// Whether entries of a former member may still be on their way. The news that it has left can overtake them.
+    private func mayStillDeliver(_ node: ReplicaID) -> Bool {
+        guard let member = engine.kernel.cluster.membership.member(node), member.state == .left, !member.isDurable
+        else {
+            return false
+        }
+        guard engine.kernel.cluster.mesh.link(to: node) == nil else { return true }
+        return engine.kernel.cluster.drainingUntil.map { reaction.now < $0 } ?? false
     }
 
     /// Whether this node has every write of the nodes that have left the roster: all members are present, and none has
