@@ -90,7 +90,7 @@ struct HistoryCopying: Sendable {
         }
     }
 
-    /// Whether nothing is missing that a member of `JoinProgress.sources` could have.
+    /// Whether nothing is missing that a member of `Conditions.historySources` could have.
     var isComplete: Bool {
         switch gap {
         case .unknown: false

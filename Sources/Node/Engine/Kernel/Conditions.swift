@@ -1,7 +1,7 @@
 import CRDT
 
-/// The facts about the parts that decide the node's mode, or that other parts act on. Each has one part that sets it, so
-/// the kernel answers `allows` without asking a part.
+/// The facts about the parts that decide the node's mode, or that other parts act on. Each belongs to one part, and the
+/// wiring sets some at a start. So the kernel answers `allows` without asking a part.
 struct Conditions: Sendable {
     /// Set by `Staleness`: the node has just started or resumed, and may lack the entries written meanwhile.
     var isStale = false

@@ -2,7 +2,8 @@ import CRDT
 import Gossip
 import JSON
 
-/// Lookups that run for every event. Through `LogReader.engine`, the compiler would copy the whole `Cluster` for each call.
+/// Appends entries to the log, and looks up entries, events and documents. Some lookups are never inlined, because through
+/// `LogReader.engine` the compiler would copy the whole `Cluster` for each call.
 extension Kernel {
     /// The fixed cost in work units (`Meter` steps) of writing, applying and sending an entry. Its bytes are charged
     /// separately.

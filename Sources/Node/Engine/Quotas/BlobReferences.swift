@@ -5,7 +5,7 @@ import JSON
 /// The checks of the references to blobs in a write.
 package enum BlobReferences {
     /// Accepts the references in the body of a client's write, whose acknowledgement level then covers their blobs.
-    /// `fetchBlobs` has already looked for the missing ones.
+    /// `BlobStore.fetch` has already looked for the missing ones.
     ///
     /// - Throws: 400 for a malformed reference, 403 without the grant, 422 for an unknown blob, 503 if this node
     ///   cannot get one, and 507 if they exceed the caller's share.

@@ -2,7 +2,14 @@ import CRDT
 import Gossip
 import JSON
 
-/// The memory of other cores, and the counts of refusals.
+/// Charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
+///
+/// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
+/// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
+/// caller for the growth that the caller's events have caused (`SignalGrowth`).
+///
+/// `--documents-bytes` is shared at two levels by the same rule: a tenant is one owner of the node's memory, and its
+/// callers share the tenant's part.
 package struct QuotaState: Sendable {
     /// The memory for documents and signals that the other cores of this process use: those of tenants, and the node's
     /// own.
@@ -25,14 +32,6 @@ package struct QuotaState: Sendable {
     }
 }
 
-/// Charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
-///
-/// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
-/// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
-/// caller for the growth that the caller's events have caused (`SignalGrowth`).
-///
-/// `--documents-bytes` is shared at two levels by the same rule: a tenant is one owner of the node's memory, and its
-/// callers share the tenant's part.
 extension QuotaState {
     private static let memoryName = "documents_bytes"
 

@@ -6,10 +6,6 @@ import JSON
 ///
 /// The state of a replay is the `Resume` of its session.
 enum Replays {
-}
-
-/// Replays missed events to clients that resume from a cursor. `docs/reference/events.md#cursors` has the rules.
-extension Replays {
     /// The maximum number of bytes that a replay sends before it waits for the client to drain its output.
     private static let resumeBytes = 256 << 10
 

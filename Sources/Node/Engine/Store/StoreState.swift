@@ -192,7 +192,7 @@ extension StoreState {
             "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", kernel.isDiskFull ? 0 : 1)
     }
 
-    /// When `tickStore` is due.
+    /// When `tick` is due.
     func wake(_ kernel: borrowing Kernel) -> Instant? {
         guard kernel.isDurable else { return nil }
         return .earliest(kernel.wal?.wake, saving?.nextPart)

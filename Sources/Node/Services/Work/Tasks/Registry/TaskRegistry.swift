@@ -8,7 +8,7 @@ import ServiceKit
 
 /// Reads tasks and writes the decisions about them, whether they are posted or steps of executions.
 ///
-/// All other parts of `Tasks` reach the documents through it.
+/// The other parts of `Tasks` use it for that. They write bids, rewards and attachments directly.
 package struct TaskRegistry: ~Copyable, Sendable {
     var used = (workflows: ServiceReference<Workflows>(), board: ServiceReference<TaskBoard>())
 

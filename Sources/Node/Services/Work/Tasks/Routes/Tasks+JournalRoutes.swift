@@ -124,7 +124,7 @@ extension Tasks {
         static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.page)]
     }
 
-    /// An agent that has had a task may read its journal with the grant `work task` alone.
+    /// The state of a task whose journal the caller may read. An agent that has had the task needs only the grant `work task`.
     private mutating func journaled(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
         if (try? registry.check([.work], task, tx)) == nil { try registry.check([.use], task, tx) }
         let state = try registry.state(of: task, tx)

@@ -5,8 +5,8 @@ import JSON
 import ServiceKit
 import Spending
 
-/// What depends on whether a client has posted a task, or an execution offers it as a step. Other files ask these questions,
-/// and do not look at `offer`.
+/// What depends on whether a client has posted a task, or an execution offers it as a step. Ask one of these questions
+/// instead of looking at `offer`.
 extension TaskState {
     // MARK: - Its place
 

@@ -29,7 +29,8 @@ extension TaskState {
 }
 
 extension TaskSummary {
-    /// False only if `TaskState.isReadable` is, or if the caller was a worker of the task before its last one.
+    /// Selects the tasks of a list without reading their details; `TaskState.isReadable` then decides. It misses a task only
+    /// for a caller who was one of its earlier workers.
     func mayBeReadable(_ task: Name, _ tx: borrowing Transaction) -> Bool {
         let isOpen = status == .open
         if tx.caller.mayRead(

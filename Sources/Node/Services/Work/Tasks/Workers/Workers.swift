@@ -412,6 +412,7 @@ package struct Workers: Sendable {
         return nil
     }
 
+    /// Whether a task is behind this node's request for a permit at some connected agent that fits it.
     private func awaitsSlot(_ need: Need, _ ticket: TaskTicket, _ tx: borrowing Transaction) -> Bool {
         guard tx.reading(Permits.self, { !$0.all.isEmpty }) else { return false }
         let me = tx.cluster.me

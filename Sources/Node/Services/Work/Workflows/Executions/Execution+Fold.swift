@@ -73,9 +73,10 @@ extension Execution {
         followReceivers(tasks.keys)
     }
 
-    /// Follows the changes of parts that leave their steps unfinished: a claim, a heartbeat, or the end of an element.
+    /// Follows the changes of parts that leave their steps unfinished: a claim, a heartbeat, or the end of an element of a
+    /// `for_each`. The last of these lets the step's *window*, its set of open elements, take the next ones.
     ///
-    /// - Returns: False if the changes may have further consequences, so that `fold` is needed.
+    /// - Returns: False if the changes may have further consequences. `fold` must then replace the half-updated state.
     mutating func advanceWindows(after changed: Set<String>, _ meter: Meter) -> Bool {
         var moved: Set<Int> = []
         for name in changed {

@@ -162,7 +162,7 @@ struct Execution: Sendable {
     var repeatedUndos: Set<String> = []
     /// The waits for events that have timed out, with their deadlines.
     var expiredWaits: [(part: Part, untilMs: UInt64)] = []
-    /// By part: the digest of the question of each approval step that has begun. See `bindApprovals`.
+    /// By part: the digest of the question of each approval step that has begun. See `bindApproval`.
     var questions: [String: Basis] = [:]
     var changes = Changes()
 

@@ -98,7 +98,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var trace: TraceContext?
     /// The execution from which it was forked.
     var forkOf: Name?
-    /// The `Workflows.Fork.digest` of the request that forked it.
+    /// The `ForkCommand.Fork.digest` of the request that forked it.
     var forkDigest: Basis?
     /// The schedule that started it, and the scheduled time, in milliseconds since the Unix epoch.
     var schedule: Name?

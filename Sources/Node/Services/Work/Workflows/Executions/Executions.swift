@@ -8,7 +8,7 @@ import Spending
 
 /// The executions that this node knows: their index, the cache of their states, and the queue of those to check.
 ///
-/// All other parts of `Workflows` read and write executions through it.
+/// All other parts of `Workflows` read executions through it.
 package struct Executions: ~Copyable, Sendable {
     var documents = ReconcileQueue(.execution, timerOrder: .betweenRounds)
 
