@@ -233,6 +233,14 @@ def test_an_import_starts_no_work_creates_no_credits_and_grants_no_login(source,
     assert {one["topic"] for one in published} - {"hypha.cluster"} == {"hypha.audit"}
 
 
+@pytest.mark.parametrize("option", ["redeliver", "tokens"])
+def test_a_request_for_backlogs_or_tokens_is_refused_with_advice(live, option):
+    body = {"format": 1, "kind": "item", "lines": []}
+    assert call(live[0], "POST", "/api/imports", body | {option: False}) == {"results": []}
+    refusal = respond(live[0], "POST", "/api/imports", body | {option: True})
+    assert refusal.status_code == 400 and "hypha data restore" in refusal.text
+
+
 def test_concurrent_imports_at_three_nodes_start_no_work_and_list_each_event_once(source, secured):
     target = secured(3, flags=SMALL_MEMORY, anonymous="operator")
     with ThreadPoolExecutor() as pool:

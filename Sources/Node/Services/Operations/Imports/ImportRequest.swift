@@ -37,6 +37,7 @@ struct ImportRequest: JSONRecord {
 
     var format = 0, kind = Kind.item, lines: [JSONValue] = [], options = ImportOptions()
     var piece: Piece?
+    private var redelivers = false, acceptsTokens = false
 
     static let fields: [JSONField<Self>] = [
         .required("format", \.format, .integer(1...ExportFormat.version), "The format of the export file."),
@@ -48,7 +49,14 @@ struct ImportRequest: JSONRecord {
             "piece", \.piece, .record, "Instead of lines: a piece of a long one. Send the next until there is a result."
         ),
         .inline(\.options),
+        .field("redeliver", \.redelivers, .bool, "Must be false, because an import starts no work."),
+        .field("tokens", \.acceptsTokens, .bool, "Must be false, because an import grants no login."),
     ]
+
+    func checkOptions() throws(NodeError) {
+        if redelivers { throw .invalid(field: "redeliver", ImportExclusion.work.reason) }
+        if acceptsTokens { throw .invalid(field: "tokens", ImportExclusion.login.reason) }
+    }
 }
 
 struct ImportResult: JSONView {

@@ -77,6 +77,7 @@ package struct Imports: Service, ~Copyable {
 
     private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> Response<ImportResults> {
         try Self.checkCaller(tx)
+        try request.checkOptions()
         try tx.checkMemory()
         var audit = AuditEntry()
         defer { audit.publish(request.kind, request.options, &tx) }
