@@ -159,7 +159,7 @@ package struct ClusterState: ~Copyable, EngineView {
         let (roster, needsRemoval) = (engine.kernel.cluster.roster, needsRemoval())
         gone.removeAll {
             let lacksRemoval = needsRemoval && !removed.contains($0)
-            return roster.contains($0) || lacksRemoval || mayStillDeliver($0) || !knowsAllWrites(outside: roster)
+            return roster.contains($0) || lacksRemoval || !knowsAllWrites(outside: roster)
         }
         // Choose the heir by rendezvous hashing over the roster. The coordinator would be unsafe: it depends on the
         // health of members, on which two nodes may briefly disagree.
@@ -168,14 +168,14 @@ package struct ClusterState: ~Copyable, EngineView {
         return heirs.max(by: <).map { (gone, $0.1) }
     }
 
-    /// Whether entries of a former member may still be on their way. The news that it has left can overtake them.
-    private func mayStillDeliver(_ node: ReplicaID) -> Bool {
-        guard let member = engine.kernel.cluster.membership.member(node), member.state == .left, !member.isDurable
-        else {
-            return false
-        }
-        guard engine.kernel.cluster.mesh.link(to: node) == nil else { return true }
-        return engine.kernel.cluster.drainingUntil.map { reaction.now < $0 } ?? false
+    /// Whether entries of a member that has left without a disk may still be on their way. The news that it has left can
+    /// overtake them, and it may have spent any share that it had inherited.
+    private var awaitsLastEntries: Bool {
+        guard let until = engine.kernel.cluster.drainingUntil else { return false }
+        return reaction.now < until
+            || engine.kernel.cluster.mesh.linkedPeers.contains {
+                member($0).map { $0.state == .left && !$0.isDurable } ?? false
+            }
     }
 
     /// Whether this node has every write of the nodes that have left the roster: all members are present, and none has
@@ -184,7 +184,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The members' version vectors omit logs that have ended, so comparing vectors could miss the last entries of such
     /// a log. This node must therefore also have applied everything that its peers had when their links opened.
     private func knowsAllWrites(outside roster: Roster) -> Bool {
-        guard engine.kernel.cluster.replication.hasReadHandshakes != false else { return false }
+        guard engine.kernel.cluster.replication.hasReadHandshakes != false, !awaitsLastEntries else { return false }
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
             guard member.isPresent, let vector = engine.kernel.cluster.replication.vector(of: member.replica) else {
