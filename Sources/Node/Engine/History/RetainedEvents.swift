@@ -60,7 +60,7 @@ struct RetainedEvents: Sendable {
 
     mutating func noteNewRules() { hasNewRules = true }
 
-    // MARK: - What the services have found
+    // MARK: - Backlogs and holds
 
     mutating func refuse(_ backlogs: [FullBacklog]) { self.backlogs = backlogs }
 

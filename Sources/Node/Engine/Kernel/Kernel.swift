@@ -5,7 +5,7 @@ import JSON
 /// The state that all parts of the engine share: the cluster with its log, the documents, the index of events, the
 /// current request and the write-ahead log.
 ///
-/// The kernel calls no part, so a part may use it at any point of its own work. What concerns a part waits in
+/// The kernel calls no part, so a part may use it at any point of its own work. Effects for parts wait in
 /// `clusterEffects` or `notifications`. The kernel appends entries to the log, and leaves applying them to the wiring.
 package struct Kernel: ~Copyable, Sendable {
     /// Each kind of data kept for absent members may fill `--documents-bytes` divided by this number.

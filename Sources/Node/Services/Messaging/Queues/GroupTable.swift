@@ -6,7 +6,7 @@ import Gossip
 import JSON
 import ServiceKit
 
-/// The groups that this node has loaded, and what they still have to deliver.
+/// The groups that this node has loaded, with their pending events.
 package struct GroupTable: ~Copyable, Sendable {
     /// The groups that an event belongs to, whether or not they have finished it.
     package func groups(of event: EventView, _ json: RawSpan, at position: Int, _ tx: borrowing Transaction) -> [String]

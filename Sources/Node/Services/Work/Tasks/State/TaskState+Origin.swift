@@ -5,8 +5,7 @@ import JSON
 import ServiceKit
 import Spending
 
-/// What depends on whether a client has posted a task, or an execution offers it as a step. Ask one of these questions
-/// instead of looking at `offer`.
+/// The differences between a posted task and a step of an execution. Use these instead of `offer`.
 extension TaskState {
     // MARK: - Its place
 
