@@ -60,8 +60,10 @@ private actor MCPProxy {
         let message: JSONValue
         let task: Task<Void, Never>
         let began = ContinuousClock.now
+        /// Set once its response is written, which is a moment before its task ends.
+        var isAnswered = false
 
-        var takes: Bool { MCPProxy.takingTools.contains(message["params"]?["name"]) }
+        var takes: Bool { !isAnswered && MCPProxy.takingTools.contains(message["params"]?["name"]) }
     }
 
     private var client: Client
@@ -170,23 +172,29 @@ private actor MCPProxy {
         await client.preferNodeWithPeer()
         try await client.withFailover(isIdempotent: true) { [client, request] node in
             try await client.whileResponsive(node) {
-                try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout))
+                try await self.relay(client.start(request, at: node, until: .now + Self.requestTimeout), to: key)
             }
         }
     }
 
-    private func relay(_ response: ResponseReader) async throws {
+    private func relay(_ response: ResponseReader, to key: String) async throws {
         if response.header("content-type")?.hasPrefix("text/event-stream") == true {
             var events = ServerEvents()
             while let part = try await response.next(until: .now + Self.requestTimeout) {
-                events.feed(part[...]) { write(Array($0)) }
+                events.feed(part[...]) { write(Array($0), to: key) }
             }
             return
         }
         let (status, body) = (response.head.status, try await response.body(until: .now + Self.requestTimeout))
         let json = (try? JSONValue(body)) ?? .null
         guard status != 503, status < 300 || json["jsonrpc"] != nil else { throw APIError(json, status: status) }
-        if !body.isEmpty { write(body) }
+        if !body.isEmpty { write(body, to: key) }
+    }
+
+    /// Writes the response to a request, or a notification that precedes it.
+    private func write(_ message: [UInt8], to key: String) {
+        if inFlight[key]?.takes == true, (try? JSONValue(message))?["id"] != nil { inFlight[key]?.isAnswered = true }
+        write(message)
     }
 
     private func respond(to id: JSONValue, code: Int, _ message: String) {
