@@ -285,7 +285,15 @@ def test_a_step_of_a_year_is_reported_and_expires_nothing(with_clocks):
 # The disks
 
 
-def test_all_disks_fill_and_are_freed_by_deleting(make_disk, lan):
+def test_all_disks_fill_and_are_freed_by_deleting(make_disk, lan, tmp_path):
+    def recovers(node) -> bool:
+        """The other program can win the race for the reserve. The node then applies no deletion of a peer, and says so."""
+        if node.get("/api/context").status_code == 503:
+            assert "repeat it at this one" in node.get("/health").json()["reason"]
+            succeeded(hypha("login", node.url, "--data", str(node.data), HOME=str(tmp_path)))
+            succeeded(hypha("context", "clear", "scratch", "--node", node.url, HOME=str(tmp_path)))
+        return node.alive()
+
     disks = [make_disk("96m") for _ in range(3)]
     cluster = lan(data=lambda index: disks[index] / "data").start()
     for number in range(40):
@@ -304,6 +312,8 @@ def test_all_disks_fill_and_are_freed_by_deleting(make_disk, lan):
         options = {"HYPHA_TOKEN": cluster.operator.token, "HYPHA_NODES": cluster[0].url}
         assert "context" in succeeded(hypha("usage", **options))
         succeeded(hypha("context", "clear", "scratch", **options))
+        for node in cluster:
+            poll(lambda node=node: recovers(node), 60, f"{node.name} has room again")
         cluster.wait_ready(60)
 
 

@@ -350,7 +350,8 @@ class Cluster:
         for node in running:
             def ready():
                 assert node.running, f"{node.name} exited with {node.child.returncode}:\n{node.log(20)}"
-                return node.is_ready(len(running))
+                assert node.is_ready(len(running)), node.get("/health", timeout=2).text
+                return True
             poll(ready, seconds, f"{node.name} is ready and reaches {len(running)} peers")
 
     def same_events(self) -> dict[str, dict]:
