@@ -20,6 +20,11 @@ extension DocumentMap {
             public let kept: [UInt8]?, lost: [UInt8]?
         }
 
+        /// A write of this replica that has lost a conflict.
+        package struct ReplacedWrite: Sendable {
+            package let conflict: Conflict, stamp: HybridTimestamp, owner: Owner?
+        }
+
         /// The maximum number of conflicts that one join records.
         public static let maximumConflicts = 10_000
 
@@ -35,6 +40,8 @@ extension DocumentMap {
         public fileprivate(set) var dropped = 0
         /// The first `maximumConflicts` conflicts.
         public fileprivate(set) var conflicts: [Conflict] = []
+        /// Those among them that this replica has lost.
+        package fileprivate(set) var replaced: [ReplacedWrite] = []
 
         /// Starts a merge. Each causal context summarizes the writes that one of the two replicas has applied. With
         /// empty contexts no write counts as deleted, so the result is the union of both replicas' writes.
@@ -128,8 +135,7 @@ extension DocumentMap {
         guard own > .never, !join.theirs.covers(own) else { return }
         var theirs: [UInt8]?
         if let value { theirs = value.withUnsafeBytes { Array($0) } }
-        let mine = at == noSlot ? nil : self.value(at)
-        note(slot, field.withUnsafeBytes { Array($0) }, mine, theirs, isMineKept: stamp < own, &join)
+        note(slot, field.withUnsafeBytes { Array($0) }, at, theirs, isMineKept: stamp < own, &join)
     }
 
     private func noteConflicts(removing slot: UInt32, at stamp: HybridTimestamp, _ join: inout Join) {
@@ -137,21 +143,27 @@ extension DocumentMap {
         while at != noSlot {
             let register = registers[at]
             if register.stamp < stamp, !join.theirs.covers(register.stamp) {
-                note(slot, bytes(of: register.text), value(at), nil, isMineKept: false, &join)
+                note(slot, bytes(of: register.text), at, nil, isMineKept: false, &join)
             }
             at = register.following
         }
     }
 
+    /// `at` is this replica's register, or `noSlot` if it has removed the document.
     private func note(
-        _ slot: UInt32, _ field: [UInt8], _ mine: [UInt8]?, _ theirs: [UInt8]?, isMineKept: Bool, _ join: inout Join
+        _ slot: UInt32, _ field: [UInt8], _ at: UInt32, _ theirs: [UInt8]?, isMineKept: Bool, _ join: inout Join
     ) {
+        let mine = at == noSlot ? nil : value(at)
         guard mine != theirs, join.conflicts.count < Join.maximumConflicts else { return }
-        join.conflicts.append(
-            Join.Conflict(
-                document: String(decoding: bytes(of: documents[slot].text), as: UTF8.self),
-                field: String(decoding: field, as: UTF8.self), kept: isMineKept ? mine : theirs,
-                lost: isMineKept ? theirs : mine))
+        let conflict = Join.Conflict(
+            document: String(decoding: bytes(of: documents[slot].text), as: UTF8.self),
+            field: String(decoding: field, as: UTF8.self), kept: isMineKept ? mine : theirs,
+            lost: isMineKept ? theirs : mine)
+        join.conflicts.append(conflict)
+        guard !isMineKept, at != noSlot else { return }
+        join.replaced.append(
+            Join.ReplacedWrite(
+                conflict: conflict, stamp: registers[at].stamp, owner: Owner(usage.accounts[Int(registers[at].owner)])))
     }
 
     private func value(_ at: UInt32) -> [UInt8]? {

@@ -85,6 +85,15 @@ extension DocumentMap {
         return at == noSlot || registers[at].isRemoved ? nil : Owner(usage.accounts[Int(registers[at].owner)])
     }
 
+    /// Like `owner(of:in:)`, but also for a removal.
+    package func writer(of field: String, in document: String) -> Owner? {
+        let (name, key) = (Array(document.utf8), Array(field.utf8))
+        let hash = XXH64.hash(name.span.bytes)
+        let slot = find(name.span.bytes, hash)
+        let at = slot == noSlot ? noSlot : find(key.span.bytes, XXH64.hash(key.span.bytes, seed: hash), in: slot)
+        return at == noSlot ? nil : Owner(usage.accounts[Int(registers[at].owner)])
+    }
+
     /// Counts the fields of a document whose names have a prefix, and those among them that `owner` wrote last. The
     /// time is linear in the number of all its fields.
     package func fieldCounts(of document: String, prefix: String = "", by owner: Owner?) -> (held: Int, total: Int) {

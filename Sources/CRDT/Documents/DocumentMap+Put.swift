@@ -100,6 +100,16 @@ extension DocumentMap {
         return (document, changes)
     }
 
+    /// The writer that is charged for the memory of a put; nil if it names none or is malformed.
+    package static func owner(ofPut put: RawSpan) -> Owner? {
+        var cursor = ByteCursor(put)
+        do throws(DecodeError) {
+            _ = try name(&cursor, put)
+            for _ in 0..<(try cursor.count(put, limit: maximumChanges)) { _ = try RawChange(&cursor, put) }
+            return Owner(name: try cursor.text(put, limit: maximumNameBytes))
+        } catch { return nil }
+    }
+
     /// Applies a put: an atomic list of changes to one document, as encoded by ``encode(_:_:by:into:)``.
     ///
     /// Puts commute and are idempotent, so they can be delivered in any order and more than once. Each put needs a

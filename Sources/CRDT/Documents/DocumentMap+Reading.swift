@@ -191,7 +191,10 @@ extension DocumentMap {
 
     /// Tells a reader whether a document has changed since it has last read it.
     package struct Revision: Equatable, Sendable {
-        let created: HybridTimestamp, removed: HybridTimestamp, floor: UInt64, sum: UInt64
+        let created: HybridTimestamp, removed: HybridTimestamp
+        /// The hybrid clock time before which its fields have expired; 0 for none.
+        package let floor: UInt64
+        let sum: UInt64
 
         /// Whether the document was not created or removed, and its fields did not expire, between two revisions.
         package func continues(_ earlier: Revision?) -> Bool {

@@ -13,6 +13,8 @@ package enum ErrorReason: String, CaseIterable, Sendable {
     case chatClosed = "chat_closed"
     case turnRequired = "turn_required"
     case turnEnded = "turn_ended"
+    /// Others have spoken since the sender read the chat.
+    case chatChanged = "chat_changed"
     case tokenMissing = "token_missing"
     case grantMissing = "grant_missing"
     case questionUnnamed = "question_unnamed"

@@ -23,7 +23,7 @@ enum Services {
         Registry.self,
         IDReservations.self,
         Chats.self,
-        ChatRenames.self,
+        ChatRenames.self, ChatRepairs.self,
         Turns.self,
         Accounts.self,
         Votes.self,

@@ -51,7 +51,7 @@ def test_members_of_a_chat_vote_until_the_deadline_and_too_few_decide_nothing(no
     assert [one["id"] for one in nodes[0].get(f"/api/votes?chat_id={chat['id']}").json()] == [opened["id"]]
 
 
-def test_a_vote_during_a_partition_ends_with_one_result(hosts, make_cluster):
+def test_a_vote_during_a_partition_is_ended_by_the_majority(hosts, make_cluster):
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
     for agent in ("ada", "bob", "eve"):
         introduce(cluster[0], agent)
@@ -61,16 +61,11 @@ def test_a_vote_during_a_partition_ends_with_one_result(hosts, make_cluster):
     vote(cluster[0], "v", "ada", "a")
     vote(cluster[1], "v", "bob", "a")
     vote(cluster[2], "v", "eve", "b")
-    sides = [cluster[node].get("/api/votes/v?wait_ms=20000").json() for node in (0, 2)]
-    assert [side["outcome"] for side in sides] == ["a", "b"]
+    decided = cluster[0].get("/api/votes/v?wait_ms=20000").json()
+    assert (decided["outcome"], decided["counts"]) == ("a", {"a": 2, "b": 0})
+    assert cluster[2].get("/api/votes/v?wait_ms=1000").json()["status"] == "open"
+    assert cluster[2].request("DELETE", "/api/votes/v").json()["code"] == "no_majority"
     hosts.join(2)
-
-    def results():
-        return [{key: node.get("/api/votes/v").json()[key] for key in ("outcome", "counts", "voted", "late", "ended_at")} for node in cluster]
-
-    poll(lambda: all(one == results()[0] for one in results()) and len(results()[0]["voted"]) == 3, 30, "all nodes have one result")
-    assert results()[0] | {"ended_at": None} == {
-        "outcome": "a", "counts": {"a": 2, "b": 1}, "voted": ["ada", "bob", "eve"], "late": [], "ended_at": None}
     for node in cluster:
-        poll(lambda node=node: {"a": 2, "b": 1} in [event["data"]["counts"] for event in node.get("/api/events/topic/hypha.votes").json()
-                                                    if event["type"] == "VoteEnded"], 10, "the merged result is announced")
+        poll(lambda node=node: node.get("/api/votes/v").json() == decided | {"late": ["eve"]}, 30, "all nodes have that result")
+        assert [event["type"] for event in node.get("/api/events/topic/hypha.votes").json()] == ["VoteEnded", "VoteOpened"]

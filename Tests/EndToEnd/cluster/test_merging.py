@@ -14,7 +14,7 @@ from support.cluster import poll
 from support.durable import copy_like_a_disk_image, replica
 from support.events import bus
 from support.readers import EventStream
-from support.retention import SHORT_LOG, make_noise
+from support.retention import SHORT_LOG, announcements, make_noise
 from support.world import DAY, HOUR, World, call, exists, respond, settle
 
 both_repairs = pytest.mark.parametrize("options", [(), SHORT_LOG], ids=["entries", "snapshot"])
@@ -342,7 +342,7 @@ def test_the_heal_report_names_the_conflicts(world, options):
 
     world.heal()
     settle(nodes)
-    report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
+    report = poll(lambda: announcements(a, "cluster.healed"), 20, "the heal is reported")[0]
     [conflict] = report["conflicts"]
     assert "blue" in conflict["kept"] and "red" in conflict["lost"] and report["complete"], report
     assert all(("merging state" in node.output()) == bool(options) for node in nodes)

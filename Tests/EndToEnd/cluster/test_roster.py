@@ -13,6 +13,7 @@ from support.callers import peers_only
 from support.cluster import clean_environment, hypha_binary, poll
 from support.events import bus
 from support.readers import Socket
+from support.retention import announcements
 from support.tenants import in_acme, store
 from support.world import HOUR, MINUTE, call, respond, settle
 
@@ -246,7 +247,7 @@ def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, dur
 
     world.heal()
     settle(nodes)
-    report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
+    report = poll(lambda: announcements(a, "cluster.healed"), 20, "the heal is reported")[0]
     assert sorted(side[0]["name"] for side in report["sides"]) == ["a", "b"]
     [conflict] = report["conflicts"]
     assert conflict["detail"] == "key/colour" and call(a, "GET", "/api/context/global/colour")["value"] in conflict["kept"], report

@@ -32,10 +32,13 @@ struct CoordinatorChangeTests {
         return try #require(found)
     }
 
+    private func key() throws -> String { try name { "\(DocumentKind.context.name("a"))/\($0)" } }
+
     /// Creates a key of node 1, and returns a write with its ETag as the condition.
     private mutating func conditionalWrite() throws -> Request {
-        let key = try name { "\(DocumentKind.context.name("a"))/\($0)" }
-        world.begin(.put("/api/context/a/\(key)"), #"{"value":0}"#, at: 1, id: 9)
+        let key = try key()
+        let creation = Request.make(.put, "/api/context/a/\(key)", headers: ["If-None-Match": "*"])
+        world.begin(creation, #"{"value":0}"#, at: 1, id: 9)
         world.run(milliseconds: 200)
         let tag = try #require(world.responses(1, to: 9).last).tag
         return .make(.put, "/api/context/a/\(key)", headers: ["If-Match": "\"\(tag)\""])
@@ -62,7 +65,7 @@ struct CoordinatorChangeTests {
     mutating func leaves(client: Int) throws {
         let write = try conditionalWrite()
         world.silent = [1]
-        #expect(status(of: write, at: 1) == 200)
+        #expect(status(of: write, at: 1) == nil, "no majority has the write yet")
         leave(1)
         #expect(status(of: write, at: client) == nil)
         #expect(statusAfterSilence(at: client) == 412)
@@ -74,13 +77,16 @@ struct CoordinatorChangeTests {
         world.fullDisks = [1]
         world.begin(.put("/api/context/a/filler"), #"{"value":0}"#, at: 1, id: 9)
         world.run(milliseconds: 500)
+        // A refused condition, for which the substitute has to get the majority's lease.
+        let creation = Request.make(.put, "/api/context/a/\(try key())", headers: ["If-None-Match": "*"])
+        #expect(status(of: creation, at: 0) == 412)
         world.silent = [0]
-        #expect(status(of: write, at: 0) == 200)
+        world.begin(write, #"{"value":1}"#, at: 0, id: 7)
         world.fullDisks = []
         world.run(milliseconds: 1_500)
         #expect(!world.nodes[1].engine.kernel.cluster.membership.me.isImpaired)
         #expect(status(of: write, at: 1) == nil)
-        #expect(statusAfterSilence(at: 1) == 412)
+        #expect(statusAfterSilence(at: 1) == 412 && world.responses(0, to: 7).last?.status == 200)
     }
 
     @Test("A forwarded request that the leaving node has decided is not decided again")

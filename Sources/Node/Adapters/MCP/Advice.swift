@@ -33,6 +33,7 @@ extension ErrorReason {
         case .notAMember: "it must call chat_join first"
         case .turnRequired: "call chat_take_turn first"
         case .turnEnded: "call chat_take_turn again"
+        case .chatChanged: "call chat_read again"
         case .questionUnnamed: "call delegate with only task_id to see the question, and answer with its question_id"
         case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .ownerShareExceeded,
             .largerThanRateLimit, .topicIsLive:

@@ -38,7 +38,8 @@ package struct EventReaders: Equatable, JSONRecord {
         .compactMap { AddressPattern(Array($0.utf8)) }
     /// The topics on which only some events have readers, and the others are public.
     fileprivate static let mixedTopics = ["ChatEvents", "action-results", "action-requests"].map { Array($0.utf8) }
-    static let mixedPatterns = mixedTopics.compactMap { AddressPattern($0) }
+    /// The topics on which it depends on the caller's own names which events it reads.
+    static let mixedPatterns = (mixedTopics + [Array(SystemTopic.cluster.utf8)]).compactMap { AddressPattern($0) }
 
     /// Sorted, and without operators, who need no entry.
     package private(set) var agents: [Name] = []

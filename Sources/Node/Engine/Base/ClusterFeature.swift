@@ -9,6 +9,10 @@ package enum ClusterFeature: Sendable {
     case erasedValues
     /// The coordinator of a mailbox grants all its leases, and peers renew each other's queue jobs.
     case leasedDeliveries
+    /// A majority decides conditional writes and the endings of votes.
+    case exclusiveDecisions
+    /// Patches of context values and changes of chats are recorded beside their results, so that concurrent ones merge.
+    case recordedChanges
 
     package var version: UInt8 { 13 }
 }

@@ -50,7 +50,11 @@ extension Kernel {
             if event.isChatReview(json), !grants.allowsActing(asAnyOf: ChatReview.reviewers(of: json)) { return false }
             if let readers = event.readersOnMixedTopic(json), !isAmong(readers, grants, as: names()) { return false }
             guard let report = declarations.report(on: address) else { return true }
-            return report.allows(.read, event, json, with: grants) || takesPart(in: event, json, report, with: grants)
+            if report.allows(.read, event, json, with: grants) { return true }
+            guard report.kind == .cluster else { return takesPart(in: event, json, report, with: grants) }
+            // The report of a lost write names its writer.
+            let writers = EventReaders(of: json)?.agents ?? []
+            return grants.allowsActing(asAnyOf: writers.map(\.canonical)) || writers.contains(where: names().contains)
         case .message:
             // A broadcast is delivered to every agent's mailbox, so any caller who can act as an agent may read it.
             if address.isEqual(to: Self.broadcastName) {

@@ -43,7 +43,7 @@ extension HealthWarning {
         guard kernel.admission.hasState, case let votes = kernel.majority, !votes.isHere else { return nil }
         let message =
             "this node reaches only \(votes.reachable) of the \(votes.needed) nodes that a majority needs, so strict "
-            + "requests and ack=majority fail; start the absent members or repair the network (`hypha members` lists them)"
+            + "requests, conditional writes and ack=majority fail, and no vote ends; start the absent members or repair the network (`hypha members` lists them)"
         return HealthWarning(.noMajority, tenant: kernel.settings.tenant, votes.isLost ? Majority.lostAdvice : message)
     }
 }

@@ -61,7 +61,8 @@ package struct MajorityLease: Sendable {
             return !leasedMajority(for: document, &peerWaits, &kernel, &reaction).isHere
         }
         guard kernel.majority.isHere, let since = awaitedSince else { return false }
-        return reaction.now.milliseconds(since: since) < kernel.settings.profile.probeTimeoutMs
+        return reaction.now.milliseconds(since: since)
+            < max(kernel.settings.profile.probeTimeoutMs, kernel.settings.ackTimeoutMs / 2)
     }
 
     private func grantedMajority(at now: Instant, _ kernel: borrowing Kernel) -> Majority {

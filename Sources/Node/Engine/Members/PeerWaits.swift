@@ -105,7 +105,7 @@ package struct PeerWaits: Sendable {
         return isStored(stamp, by: .majority, otherwise: .creationStored(kind, key), &kernel, &reaction)
     }
 
-    private mutating func isStored(
+    mutating func isStored(
         _ stamp: HybridTimestamp, by quorum: Quorum, otherwise occurrence: Occurrence, _ kernel: inout Kernel,
         _ reaction: inout Reaction
     ) -> Bool {

@@ -5,7 +5,7 @@ import JSON
 ///
 /// Most kinds are collected during a partition, and listed in its `cluster.healed` event (`ClusterState.noteConflict`).
 /// Overruled endings, double starts, creations, definitions and payments are reported whatever their cause, each in an event of its own
-/// (`Transaction.report(_:in:as:)`).
+/// (`Transaction.report(_:in:as:)`). So is a client's write that has lost (`LostWrite`).
 package struct Conflict: Equatable, Sendable {
     package enum Kind: String, CaseIterable, Sendable {
         /// Both sides wrote the same field. The later write wins.
@@ -32,12 +32,17 @@ package struct Conflict: Equatable, Sendable {
         case doublePayment = "double_payment"
         /// One side removed a member while the other changed its role. The removal wins.
         case roleOfRemoved = "role_of_removed"
+        /// One side removed or demoted a member of a chat. The other side's changes by it, or of it, do not count.
+        case voidChange = "void_change"
         /// One side removed a member or retired an agent while the other accepted its messages. The messages are kept
         /// and tagged.
         case spokeAfterRemoval = "spoke_after_removal"
         /// One side revoked a caller's last token while the other accepted its writes. The writes are kept.
         case wroteAfterRevocation = "wrote_after_revocation"
     }
+
+    /// The type of the event for a single conflict.
+    package static let eventType = "cluster.conflict"
 
     package let kind: Kind
     /// The name of the affected document or queue group.

@@ -6,6 +6,8 @@ package struct Declarations: Sendable {
     /// The document fields that are reported as conflicts if both sides of a partition wrote them. Kinds that are not
     /// listed are never reported, because their fields merge without loss.
     package var reportedFields: [DocumentKind: FieldRule] = [:]
+    /// The fields whose writers are told if their values lose to concurrent ones.
+    package var clientFields: [DocumentKind: ClientFields] = [:]
     /// The kinds whose documents exist exactly while they have a field, and so end with their last item.
     package var containerKinds: [DocumentKind] = []
     /// The fields whose deleted and replaced values are left out of backups (`Redaction`). A node that catches up from
@@ -38,7 +40,8 @@ package struct Declarations: Sendable {
 
     package init(
         containerKinds: [DocumentKind] = [], erasableFields: [DocumentKind: FieldRule] = [:],
-        reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
+        reportedFields: [DocumentKind: FieldRule] = [:], clientFields: [DocumentKind: ClientFields] = [:],
+        reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
         revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
         isChatMember: (@Sendable (Name, Name, DocumentMap) -> Bool)? = nil,
@@ -49,7 +52,7 @@ package struct Declarations: Sendable {
         self.evictsBlocks = evictsBlocks
         (self.limits, self.workKinds, self.lifetimes) = (limits, workKinds, lifetimes)
         self.managementKinds += managementKinds
-        self.reportedFields = reportedFields
+        (self.reportedFields, self.clientFields) = (reportedFields, clientFields)
         self.movingKinds = movingKinds
         self.interpretations = interpretations
         (self.revocations, self.isChatMember) = (revocations, isChatMember)
@@ -70,6 +73,7 @@ package struct Declarations: Sendable {
         containerKinds += other.containerKinds
         erasableFields.merge(other.erasableFields) { $1 }
         reportedFields.merge(other.reportedFields) { $1 }
+        clientFields.merge(other.clientFields) { $1 }
         movingKinds += other.movingKinds
         for report in other.reports { add(report) }
         interpretations.merge(other.interpretations) { $1 }

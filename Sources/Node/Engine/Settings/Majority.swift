@@ -20,10 +20,10 @@ package struct Majority: Equatable, Sendable {
     /// Throws 503 unless this node reaches a majority. `what` names the request in the error message.
     package func check(_ what: String) throws(NodeError) {
         guard reachable >= needed else {
-            if isLost { throw NodeError(.noMajority, "\(what) is strict: \(Self.lostAdvice)") }
+            if isLost { throw NodeError(.noMajority, "\(what) needs a majority of the nodes: \(Self.lostAdvice)") }
             throw NodeError(
                 .noMajority,
-                "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
+                "\(what) needs a majority of the nodes: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
                     + "\(needed); use a node on the majority side, or wait until the partition has healed")
         }
     }

@@ -214,7 +214,12 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Adds a conflict to the report that is published when the current partition has healed.
     package mutating func noteConflict(_ conflict: Conflict) { engine.partitions.noteConflict(conflict) }
 
-    /// Delays that report, if there is one, while a service reads the details of a document from a blob.
+    /// Tells a writer that its write has lost, unless another node does that or has done it.
+    package mutating func report(_ write: LostWrite) {
+        if LostWrites.reports(write.stamp, engine.kernel) { engine.lostWrites.add(write) }
+    }
+
+    /// Delays the report of a heal, if there is one, while a service reads the details of a document from a blob.
     package func beginExamination(of document: String) {
         engine.partitions.beginExamination(of: document)
     }
@@ -274,6 +279,11 @@ package struct ClusterState: ~Copyable, EngineView {
     /// a route's `confirm`.
     package mutating func isStored(_ field: String, of kind: DocumentKind, _ key: Name, by quorum: Quorum) -> Bool {
         engine.peerWaits.isStored(field, of: kind, key, by: quorum, &engine.kernel, &reaction)
+    }
+
+    /// The same for the write with a stamp, which this node has applied. Ask again in a route's `confirm`.
+    package mutating func isStoredByMajority(_ stamp: HybridTimestamp) -> Bool {
+        engine.peerWaits.isStored(stamp, by: .majority, otherwise: .peerResponded, &engine.kernel, &reaction)
     }
 
     /// How long a request waits for the writes of a peer, in milliseconds.

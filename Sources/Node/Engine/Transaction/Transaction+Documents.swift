@@ -53,7 +53,7 @@ extension Transaction {
         try atomically { tx in
             try tx.put(document, [.set(field: field, value: JSONValue.bool(true).encoded())])
             try tx.publish(
-                topic: SystemTopic.cluster, "cluster.conflict", source: Name(tx.settings.name), id: id, conflict.json)
+                topic: SystemTopic.cluster, Conflict.eventType, source: Name(tx.settings.name), id: id, conflict.json)
         }
         engine.partitions.count(conflict.kind)
     }

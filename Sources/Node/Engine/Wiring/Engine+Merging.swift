@@ -63,6 +63,7 @@ extension Engine {
         transfers.endMerge()
         kernel.counters.droppedByMerges += done.documents.dropped + done.signals.dropped
         partitions.noteConflicts(done.documents.conflicts, kernel)
+        lostWrites.note(done.documents.replaced, kernel)
         disconnectReaders(&reaction)
         reaction.log(
             .info,

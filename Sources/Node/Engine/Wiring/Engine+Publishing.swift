@@ -51,13 +51,17 @@ extension Engine {
         return position.map { kernel.entryName(at: $0) }
     }
 
-    mutating func publishHeal(_ report: JSONValue, _ reaction: inout Reaction) {
+    /// Publishes an event on the topic `hypha.cluster`. No client waits for it, so a failure is only logged.
+    mutating func publish(
+        report type: String, id: UUID? = nil, readers: EventReaders? = nil, _ data: JSONValue,
+        _ reaction: inout Reaction
+    ) {
         do throws(NodeError) {
             try publish(
-                topic: SystemTopic.cluster, "cluster.healed", source: kernel.settings.name, data: report.encoded(),
-                &reaction)
+                topic: SystemTopic.cluster, type, source: kernel.settings.name, id: id, readers: readers,
+                data: data.encoded(), &reaction)
         } catch {
-            reaction.log(.warning, "cannot publish the report of a healed partition (\(error.message))")
+            reaction.log(.warning, "cannot publish the event \(type) (\(error.message))")
         }
     }
 }

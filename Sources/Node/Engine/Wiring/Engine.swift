@@ -43,6 +43,7 @@ package struct Engine: ~Copyable, Sendable {
     package var clockWaits = TokenWaits()
     /// Tracks unreachable members and the writes of both sides during a partition.
     var partitions = PartitionTracker()
+    var lostWrites = LostWrites()
     /// A cache of this node's version vector and its encoded form.
     package var reading = ReadPosition()
     package var quotas = QuotaState()
@@ -176,7 +177,14 @@ package struct Engine: ~Copyable, Sendable {
         if lease.lastUse != nil { lease.advance(at: reaction.now, &kernel) }
         if staleness.until != nil { staleness.advance(&kernel, &reaction) }
         if presence.advance(&kernel, &reaction) { live.forgetFormerMembers(kernel) }
-        if let report = partitions.advance(removalState, kernel, &reaction) { publishHeal(report, &reaction) }
+        if let report = partitions.advance(removalState, kernel, &reaction) {
+            publish(report: "cluster.healed", report, &reaction)
+        }
+        if !lostWrites.isEmpty {
+            for write in lostWrites.takeDue(kernel, &reaction) {
+                publish(report: Conflict.eventType, id: write.id, readers: write.readers, write.json, &reaction)
+            }
+        }
         if kernel.settings.isDurable, history.archive != nil { history.advance(retained, &kernel, &reaction) }
         if !kernel.admission.isComplete { announceStatus(&reaction) }
         // The services learn in this input of links that were closed during it.
@@ -332,6 +340,9 @@ package struct Engine: ~Copyable, Sendable {
             if kind == .writer { kernel.documents.leads = kernel.cluster.log.leads }
             if partitions.isWatching, !kernel.isInSnapshot(position) {
                 partitions.watch(position, kind, body, at: stamp, &kernel)
+            }
+            if kind == .put, stamp.replica != kernel.cluster.log.me, !kernel.isInSnapshot(position) {
+                lostWrites.watch(put: position, body, at: stamp, partitions, kernel)
             }
             if EventKind(kind) != nil {
                 if kernel.isInSnapshot(position) {

@@ -113,6 +113,13 @@ package struct NextCheck: Sendable {
     /// Reconcile again only after the next change: the document is gone or needs no decision.
     package static let onChange = NextCheck(atMs: nil, isLive: false)
 
+    /// Check again whether every member has a write, given its time on the hybrid clock in milliseconds. The pauses grow
+    /// with its age, because a member may be away for days.
+    package static func untilSettled(_ writtenMs: UInt64, _ tx: borrowing Transaction) -> NextCheck {
+        let ageMs = max(tx.cluster.stampMs, writtenMs) - writtenMs
+        return NextCheck(atMs: tx.nowMs + min(max(ageMs / 2, 5_000), 3_600_000), isLive: true)
+    }
+
     /// Keep the current timer. Use it after writing to the document, because the write causes another call.
     package static let unchanged = {
         var next = onChange

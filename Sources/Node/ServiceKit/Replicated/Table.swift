@@ -80,6 +80,17 @@ package struct Table<Value: Sendable>: Sendable {
     }
 }
 
+extension JSONType<UInt64> {
+    /// A value of the hybrid clock (`HybridTimestamp.time`), which is too large for a JSON number.
+    package static let hybridTime = JSONType<String>.text(bytes: 16...16).converting(
+        expecting: "16 hexadecimal digits", read: { UInt64($0, radix: 16) },
+        write: { time in
+            var digits: [UInt8] = []
+            digits.append(hex: time, digits: 16)
+            return Name(bytes: digits).text
+        })
+}
+
 extension Transaction {
     /// Writes one field of a document, which is created if it does not exist. Returns the stamp of the write.
     @discardableResult

@@ -46,6 +46,7 @@ extension APIError {
         case .chatClosed: "only a group's owner or an admin can add an agent, with `hypha chat add CHAT NAME`"
         case .turnRequired: "wait for the turn with `hypha chat take-turn CHAT`"
         case .turnEnded: "an agent takes the next turn with `hypha chat take-turn CHAT`"
+        case .chatChanged: "read the new messages with `hypha chat read CHAT`"
         case .tokenMissing:
             "log in with `hypha login URL`, or set HYPHA_TOKEN; on a node's machine, `hypha login URL --data DIR` needs no token"
         case .grantMissing: Self.advice(forGrantIn: cause)

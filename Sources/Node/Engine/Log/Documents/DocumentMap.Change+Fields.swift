@@ -3,7 +3,7 @@ import JSON
 
 extension DocumentMap.Change {
     /// The name of the field that the change affects; nil for a change of the whole document.
-    var field: String? {
+    package var field: String? {
         switch self {
         case .create, .remove, .expireDocument, .expireFields: nil
         case .set(let field, _), .unset(let field), .expire(let field, _): field

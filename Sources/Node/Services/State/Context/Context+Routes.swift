@@ -21,6 +21,8 @@ extension Contexts {
                 found.freesMemory = new.encoded().count < old.encoded().count
             }
             return found
+        } confirm: {
+            try ConditionalWrite.confirm($2, &$3)
         }
     }
 
@@ -73,8 +75,8 @@ extension Contexts {
             .put, keyPath, "Set a key",
             about: """
                 If two nodes set the key concurrently, the later write wins, and both appear in the history. With \
-                `If-Match` or `If-None-Match: *`, a coordinator decides, so only one of several competing writes \
-                succeeds.
+                `If-Match` or `If-None-Match: *`, a majority of the nodes decides, so only one of several competing \
+                writes succeeds.
                 """, tag: tag, needs: [write],
             statuses: [
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
@@ -84,7 +86,7 @@ extension Contexts {
         // Also needs read access, because the response contains the whole value.
         Route(
             .patch, keyPath, "Change a part of a key's value",
-            about: "`value` is a JSON merge patch (RFC 7396), which is applied to this node's current value.", tag: tag,
+            about: "`value` is a JSON merge patch (RFC 7396). Concurrent patches keep each other's fields.", tag: tag,
             needs: [write, read],
             statuses: [200: "The new value.", 403: foreign, 404: unknown, 412: changed, 413: tooLong],
             audit: .exempt(.content),
@@ -93,7 +95,8 @@ extension Contexts {
         Route(
             .delete, keyPath, "Delete a key", tag: tag, needs: [write],
             statuses: [204: "The key is deleted.", 404: unknown, 412: changed], audit: .unlessOwn("context.deleted"),
-            coordinated: Coordination { coordinator(of: $1.key, $1.condition, $2) }
+            coordinated: Coordination(
+                by: { coordinator(of: $1.key, $1.condition, $2) }, confirm: { try ConditionalWrite.confirm($2, &$3) })
         ) { (contexts, request: DeleteRequest, tx) -> Response<NoContent> in
             try contexts.write(.delete, Write(deleting: request.key), if: request.condition, as: request.writeID, &tx)
                 .widened()

@@ -14,6 +14,7 @@ struct ContextChange {
     private static let maximumValueBytes = 16 << 10
 
     private let action: Contexts.Action, key: Contexts.Key, previous: Previous, value: JSONValue, agent: Name?
+    var condition: ConditionalWrite?
 
     init(
         _ action: Contexts.Action, _ key: Contexts.Key, from previous: Previous, to value: JSONValue, by agent: Name?
@@ -49,6 +50,7 @@ struct ContextChange {
             "old_value": old ?? JSONValue.null, "new_value": new ?? JSONValue.null,
             "agent_id": JSONValue.optional(agent?.text), "omitted": omitted.isEmpty ? .none : JSONValue.texts(omitted),
             "old_stamp": oldStamp, "erased": action == .delete || action == .expire ? JSONValue.bool(true) : .none,
+            ConditionalWrite.field: condition?.json,
         ])
         try tx.publish(
             topic: Contexts.topic(of: key.namespace), "ContextChanged", source: agent ?? Name(tx.settings.name),

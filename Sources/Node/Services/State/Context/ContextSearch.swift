@@ -38,6 +38,14 @@ struct ContextSearch: Sendable {
     /// Frees the index of a namespace that has ended.
     mutating func remove(_ document: String) { namespaces.remove(Name(document)) }
 
+    /// Has a key indexed again, because a patch may have changed it without a new write.
+    mutating func forget(_ key: Contexts.Key) {
+        guard var namespace = namespaces.remove(Name(key.document)) else { return }
+        if let number = namespace.numbers[key.name] { namespace.remove(number) }
+        namespace.version = nil
+        namespaces.insert(namespace, for: Name(key.document), cost: namespace.index.byteCount)
+    }
+
     /// Returns the keys that contain a word of `query`, best match first. `document` is the namespace's document, whose
     /// field names start with `prefix`.
     ///
@@ -83,7 +91,11 @@ struct ContextSearch: Sendable {
             }
             let stored = documents.value(of: prefix + name.text, in: document) ?? []
             var parts = [name.text]
-            if let value = meter.parse(stored.span.bytes)?["value"] { collect(value, into: &parts) }
+            if let json = meter.parse(stored.span.bytes), var entry = try? Contexts.Entry(json: json, .stored) {
+                let key = Contexts.Key(Name(document.dropping(bytes: DocumentKind.context.prefix.utf8.count)), name)
+                try? key.complete(&entry, in: documents)
+                collect(entry.value, into: &parts)
+            }
             meter.charge(steps: stored.count / TextIndex.bytesPerStep)
             namespace.set(name, stamp, parts)
         }

@@ -57,8 +57,15 @@ extension Contexts {
 
         /// Nil if the key does not exist or has expired.
         func entry(_ tx: borrowing Transaction) throws(NodeError) -> Entry? {
-            guard let entry = try field.value(of: namespace, tx), entry.untilMs ?? .max > tx.nowMs else { return nil }
+            guard var entry = try field.value(of: namespace, tx), entry.untilMs ?? .max > tx.nowMs else { return nil }
+            if entry.patched != nil { try complete(&entry, in: tx.documents) }
             return entry
+        }
+
+        /// The entity tag of the key's entry. It also changes when an earlier patch arrives.
+        func tag(of entry: Entry?, _ tx: borrowing Transaction) -> HybridTimestamp? {
+            guard let entry, let stamp = stamp(tx) else { return nil }
+            return HybridTimestamp(time: stamp.time, replica: ReplicaID(stamp.replica.rawValue ^ entry.latePatches))
         }
 
         /// The hybrid timestamp of the key's last write.
@@ -70,11 +77,22 @@ extension Contexts {
     /// The stored value of a key. Times are in milliseconds since the Unix epoch.
     struct Entry: JSONRecord {
         var value = JSONValue.null, agent: Name?, atMs: UInt64 = 0, untilMs: UInt64?
+        /// Nil unless it is the result of a recorded patch.
+        var patched: RecentPatches.Coverage?
+        /// A hash of the patches that a reader has added; 0 for none. It is not stored.
+        var latePatches: UInt64 = 0
 
         static let fields: [JSONField<Self>] = [
             .required("value", \.value, .json), .field("agent_id", \.agent, .optional(.anyName)),
             .field("at", \.atMs, .count), .field("until", \.untilMs, .optional(.count)).omittingNull,
+            .ifSet("patched", \.patched, .record),
         ]
+
+        /// Tells it from the key's other entries.
+        var digest: String {
+            let bytes = encoded()
+            return String(XXH64.hash(bytes.span.bytes), radix: 16)
+        }
     }
 
     // MARK: - Requests

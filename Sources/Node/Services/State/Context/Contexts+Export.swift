@@ -17,8 +17,22 @@ extension Contexts {
                 try document.write(&tx)
                 if let untilMs = entry.untilMs { try note(key, expiresAt: untilMs, &tx) }
             }
-        }.preparing { $0.split { $0.dropping(bytes: entries.prefix.utf8.count) } },
+        }.with { $0.prepare = { documents in { try split($0, documents) } } },
+        .whole(.contextPatches).preparing { _ in [] },
         // The import of each key writes its expiry.
         .whole(.contextExpiry).preparing { _ in [] },
     ]
+
+    /// Splits a namespace into its keys, each with the result of all its patches.
+    private static func split(_ namespace: ExportedDocument, _ documents: DocumentMap) throws -> [ExportedDocument] {
+        var whole = namespace
+        for (at, field) in namespace.stored.enumerated() {
+            guard let stored = try entries.entries(in: [field]).first, stored.value.patched != nil else { continue }
+            var entry = stored.value
+            try Key(namespace.key, stored.key).complete(&entry, in: documents)
+            entry.patched = nil
+            whole.contents[at].value = entry.encoded()
+        }
+        return whole.split { $0.dropping(bytes: entries.prefix.utf8.count) }
+    }
 }

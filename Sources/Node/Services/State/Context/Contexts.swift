@@ -7,14 +7,21 @@ import ServiceKit
 /// Shared context (docs/reference/shared-state.md). A namespace is a document, and each key is a field with the value
 /// `{value, agent_id, at}`. Every change is published on the namespace's topic, and these events form its history.
 ///
-/// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.
+/// Conditional writes go to the key's coordinator, and need a majority (`ConditionalWrite`). All other writes run on the node
+/// that received the request. Concurrent patches keep each other's fields (`RecentPatches`).
 package struct Contexts: Service, ~Copyable {
     var expiries = ReconcileQueue(.contextExpiry)
+    private var patches = ReconcileQueue(.contextPatches)
 
-    package static let reconcilers = [Reconciler<Self>(queue: { $1(&$0.expiries) }, decide: { try $0.expire($1, &$3) })]
+    package static let reconcilers = [
+        Reconciler<Self>(queue: { $1(&$0.expiries) }, decide: { try $0.expire($1, &$3) }),
+        Reconciler<Self>(queue: { $1(&$0.patches) }, decide: { try $0.settlePatches($1, isDue: $2 != nil, &$3) }),
+    ]
     package static let declarations = Declarations(
-        containerKinds: [.context, .contextExpiry], erasableFields: [.context: .all],
-        reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
+        containerKinds: [.context, .contextExpiry, .contextPatches],
+        erasableFields: [.context: .all, .contextPatches: .all],
+        reportedFields: [.context: .all], clientFields: [.context: ClientFields(.all, interpret: interpret)],
+        reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
         interpretations: [.context: { $0.withoutDeletedValue }],
         limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
 
@@ -48,6 +55,7 @@ package struct Contexts: Service, ~Copyable {
                 names.remove(key)
                 search.remove(document)
             }
+        case .document(.contextPatches, let key): search.forget(Key(patchesKey: key))
         case .everything: (isStale, search) = (true, ContextSearch())
         case .document, .event: break
         }
@@ -108,10 +116,10 @@ package struct Contexts: Service, ~Copyable {
         readNames(tx)
         let key = request.key
         guard let entry = try key.entry(tx) else { throw key.unknown }
-        let stamp = key.stamp(tx)
-        try request.condition.check(key.name, stamp, isRead: true)
-        guard try !request.condition.isKnown(stamp) else { return .notModified(tag: stamp) }
-        return .with(Reply(status: 200, tag: stamp), EntryView(key: key.name, entry: entry))
+        let tag = key.tag(of: entry, tx)
+        try request.condition.check(key.name, tag, isRead: true)
+        guard try !request.condition.isKnown(tag) else { return .notModified(tag: tag) }
+        return .with(Reply(status: 200, tag: tag), EntryView(key: key.name, entry: entry))
     }
 
     func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[HistoryEntry]> {
@@ -138,29 +146,50 @@ package struct Contexts: Service, ~Copyable {
     /// conditional writes to a key, so only one of two conflicting writes succeeds.
     static func coordinator(of key: Key, _ condition: Condition, _ tx: borrowing Transaction) -> Coordinator? {
         guard !condition.isEmpty else { return nil }
-        return Coordinator(
+        var coordinator = Coordinator(
             tx.cluster.coordinator(of: "\(key.document)/\(key.name)", preferred: nil),
             of: "key \(key.name.shown) in namespace \(key.namespace.shown)")
+        coordinator.checksLease = tx.cluster.has(.exclusiveDecisions)
+        return coordinator
     }
 
     /// A `writeID` determines the id of the change event, by which every node recognizes a repetition.
     mutating func write(
         _ action: Action, _ write: Write, if condition: Condition, as writeID: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> Response<EntryView> {
-        let key = write.key
+        let (key, needsMajority) = (write.key, !condition.isEmpty && tx.cluster.has(.exclusiveDecisions))
+        if needsMajority { try tx.cluster.leasedMajority().check("a conditional write") }
         let eventID = writeID.map {
             UUID(named: [tx.caller.rights.subject, key.namespace.text, key.name.text, action.rawValue, $0.text])
         }
-        if let eventID, !tx.events.uses(of: eventID).isEmpty {
-            guard action != .delete else { return .noContent() }
-            // The caller may have no right to read the value that has replaced its own.
-            let entry = Entry(value: write.value, agent: try write.writer(tx), atMs: tx.nowMs, untilMs: nil)
-            let current = tx.may(.read, .context, key.namespace) ? try key.entry(tx) : nil
-            return .with(Reply(status: 200, tag: key.stamp(tx)), EntryView(key: key.name, entry: current ?? entry))
+        if let eventID, let position = tx.events.uses(of: eventID).last {
+            let response = try repetition(of: action, write, tx)
+            guard needsMajority, let first = ConditionalWrite(at: position, tx) else { return response }
+            return try first.propose(response, about: key, &tx)
         }
-        if !condition.isEmpty { try condition.check(key.name, try key.entry(tx) == nil ? nil : key.stamp(tx)) }
-        let (reply, entry) = try change(action, write, eventID: eventID, &tx)
-        return action == .delete ? .noContent(stamp: reply.stamp) : .with(reply, EntryView(key: key.name, entry: entry))
+        if !condition.isEmpty { try condition.check(key.name, key.tag(of: try key.entry(tx), tx)) }
+        let (reply, entry, checked) = try change(action, write, eventID: eventID, isConditional: needsMajority, &tx)
+        let response: Response<EntryView> =
+            action == .delete ? .noContent(stamp: reply.stamp) : .with(reply, EntryView(key: key.name, entry: entry))
+        return try checked?.propose(response, about: key, &tx) ?? response
+    }
+
+    private func repetition(of action: Action, _ write: Write, _ tx: borrowing Transaction) throws(NodeError)
+        -> Response<EntryView>
+    {
+        guard action != .delete else { return .noContent() }
+        // The caller may have no right to read the value that has replaced its own.
+        let (key, entry) = (write.key, Entry(value: write.value, agent: try write.writer(tx), atMs: tx.nowMs))
+        let current = try key.entry(tx)
+        let shown = tx.may(.read, .context, key.namespace) ? current : nil
+        return .with(Reply(status: 200, tag: key.tag(of: current, tx)), EntryView(key: key.name, entry: shown ?? entry))
+    }
+
+    /// For a route that passes a conditional write on to one of this service (`Coordination.confirm`).
+    package static func confirm<Body>(conditionalWrite proposal: JSONValue, _ tx: inout Transaction) throws(NodeError)
+        -> Response<Body>?
+    {
+        try ConditionalWrite.confirm(proposal, &tx)
     }
 
     /// Changes a key unconditionally and publishes the change. Returns the response's status and stamp.
@@ -169,8 +198,8 @@ package struct Contexts: Service, ~Copyable {
     }
 
     private mutating func change(
-        _ action: Action, _ write: Write, eventID: UUID? = nil, _ tx: inout Transaction
-    ) throws(NodeError) -> (reply: Reply, entry: Entry) {
+        _ action: Action, _ write: Write, eventID: UUID? = nil, isConditional: Bool = false, _ tx: inout Transaction
+    ) throws(NodeError) -> (reply: Reply, entry: Entry, checked: ConditionalWrite?) {
         let (key, agent, nowMs) = (write.key, try write.writer(tx), tx.nowMs)
         // A budget that is written here would look set, and limit nothing.
         if action != .delete, key.namespace == "budgets" || key.namespace == "prices" {
@@ -195,8 +224,8 @@ package struct Contexts: Service, ~Copyable {
             throw .invalid(
                 field: "expires_at", "expected a time within the next ten years; leave it out, or set ttl_ms")
         }
-        let entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
-        let stored = entry.encoded()
+        var entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
+        var stored = entry.encoded()
         // Charge the CPU cost of serializing the value three times: for the document, the change event and the
         // response.
         tx.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
@@ -207,7 +236,10 @@ package struct Contexts: Service, ~Copyable {
                     + "spread it over several keys, or upload it as a blob and store the reference"
             )
         }
-        let written = key.stamp(tx)
+        var patches: DocumentMap.Change?
+        if action == .update, let old { patches = try Self.record(write.value, of: key, after: old, in: &entry, &tx) }
+        if patches != nil { stored = entry.encoded() }
+        let (written, checked) = (key.stamp(tx), isConditional ? ConditionalWrite.version(of: key, tx) : nil)
         // The key has expired, and its coordinator has not removed it yet.
         if old == nil, written != nil {
             try tx.checkMemory()
@@ -216,18 +248,23 @@ package struct Contexts: Service, ~Copyable {
         let stamp = try tx.putOrCreate(
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
         if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
-        if action == .delete {
-            try DeletedValues.erase([key.name], in: key.namespace, &tx)
-            try ContextChange(action, key, from: .erased, to: .null, by: agent).publish(as: eventID, &tx)
-        } else {
-            let previous = old.map { ContextChange.Previous.value($0.value, written: written) } ?? .missing
-            try ContextChange(action, key, from: previous, to: new, by: agent).publish(as: eventID, &tx)
-        }
+        if let patches { try tx.putOrCreate(key.patchesDocument, [patches]) }
+        if action == .delete { try DeletedValues.erase([key.name], in: key.namespace, &tx) }
+        let previous = old.map { ContextChange.Previous.value($0.value, written: written) } ?? .missing
+        var event =
+            action == .delete
+            ? ContextChange(action, key, from: .erased, to: .null, by: agent)
+            : ContextChange(action, key, from: previous, to: new, by: agent)
+        event.condition = checked.map { ConditionalWrite(checked: $0, written: stamp) }
+        try event.publish(as: eventID, &tx)
         // Add the namespace to `names` now, so that later writes of the same batch count it against the limit on
         // namespaces.
         names.insert(key.namespace)
         let tag = action == .delete ? nil : stamp
-        return (Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry)
+        return (
+            Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry,
+            event.condition
+        )
     }
 
     /// Reloads the namespace names if the node's whole state was replaced, for example by a snapshot.

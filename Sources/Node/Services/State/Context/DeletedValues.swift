@@ -40,14 +40,17 @@ package struct DeletedValues: ErasedValues {
     private var topics: Set<[UInt8]> = []
     /// The erased changes whose writes have survived the deletion.
     private var survivors: [(key: Contexts.Key, written: HybridTimestamp, event: UUID)] = []
-    /// The erased reports of heals, without the deleted values.
-    private var reports: [(event: UUID, source: Name, data: JSONValue)] = []
+    /// The erased reports of heals and lost writes, without the deleted values.
+    private var reports: [(event: UUID, type: String, source: Name, readers: EventReaders?, data: JSONValue)] = []
 
     /// Has the values of keys erased. Call it between their deletion and its events.
     static func erase(_ keys: [Name], in namespace: Name, _ tx: inout Transaction) throws(NodeError) {
         var record = Record()
         (record.namespace, record.keys, record.through) = (namespace, keys, tx.cluster.uniqueStamp())
         try erase(record, &tx)
+        for document in keys.map({ Contexts.Key(namespace, $0).patchesDocument }) where tx.documents.exists(document) {
+            try tx.put(document, [.remove])
+        }
     }
 
     package init(_ deletions: [(record: Record, stamp: HybridTimestamp)]) {
@@ -99,33 +102,47 @@ package struct DeletedValues: ErasedValues {
         return true
     }
 
-    /// Selects the report of a heal from before a deletion, if one of its conflicts shows values of that key.
+    /// Selects a report that shows a value from before the deletion of its key.
     private mutating func selects(
         report event: EventView, _ json: RawSpan, at stamp: HybridTimestamp, _ tx: borrowing Transaction
     ) -> Bool {
-        guard json.extracting(event.typeText).isEqual(to: Array(Self.healed.utf8)), let report = tx.meter.parse(json),
-            let data = report["data"], let conflicts = data["conflicts"]?.elements
-        else { return false }
-        let cleaned = conflicts.map { conflict in
-            guard let namespace = conflict["subject"]?.string?.dropping(prefix: DocumentKind.context.name("")),
-                let key = conflict["detail"]?.string?.dropping(prefix: Contexts.entries.prefix),
-                let target = targets[Name(key).canonical]?[JSONText.canonical(Contexts.topic(of: Name(namespace)))],
-                stamp <= target.last, conflict["kept"] != "removed"
-            else { return conflict }
-            return conflict.overwritten(by: ["kept": "erased", "lost": "erased"])
+        guard let report = tx.meter.parse(json), let type = report["type"]?.string, let data = report["data"] else {
+            return false
         }
-        guard cleaned != conflicts else { return false }
-        reports.append(
-            (event.id, Name(report["source"]?.plain ?? ""), data.overwritten(by: ["conflicts": .array(cleaned)])))
+        var cleaned = data
+        if type == Self.healed, let conflicts = data["conflicts"]?.elements {
+            let shown = conflicts.map { conflict in
+                isDeleted(conflict, at: stamp) && conflict["kept"] != "removed"
+                    ? conflict.overwritten(by: ["kept": "erased", "lost": "erased"]) : conflict
+            }
+            cleaned = data.overwritten(by: ["conflicts": .array(shown)])
+        } else if type == Conflict.eventType,
+            let written = data["stamp"]?.string.flatMap({ HybridTimestamp(text: $0) }), isDeleted(data, at: written),
+            data["lost"] != "removed"
+        {
+            cleaned = data.overwritten(by: ["lost": "erased"])
+        }
+        guard cleaned != data else { return false }
+        reports.append((event.id, type, Name(report["source"]?.plain ?? ""), EventReaders(of: json), cleaned))
         return true
+    }
+
+    /// Whether a conflict is about a key that was deleted after a stamp.
+    private func isDeleted(_ conflict: JSONValue, at stamp: HybridTimestamp) -> Bool {
+        guard let namespace = conflict["subject"]?.string?.dropping(prefix: DocumentKind.context.name("")),
+            let key = conflict["detail"]?.string?.dropping(prefix: Contexts.entries.prefix),
+            let target = targets[Name(key).canonical]?[JSONText.canonical(Contexts.topic(of: Name(namespace)))]
+        else { return false }
+        return stamp <= target.last
     }
 
     /// Publishes the reports and the surviving writes again without the deleted values, so that the other conflicts stay
     /// known, and a key's last change shows its value.
     package mutating func replaceErased(_ tx: inout Transaction) throws(NodeError) {
-        for (event, source, data) in exchange(&reports, with: []) {
+        for (event, type, source, readers, data) in exchange(&reports, with: []) {
             tx.meter.beginUnit()
-            try tx.publish(topic: SystemTopic.cluster, Self.healed, source: source, id: Self.successor(of: event), data)
+            try tx.publish(
+                topic: SystemTopic.cluster, type, source: source, id: Self.successor(of: event), readers: readers, data)
         }
         for (key, written, event) in exchange(&survivors, with: []) where key.stamp(tx) == written {
             tx.meter.beginUnit()

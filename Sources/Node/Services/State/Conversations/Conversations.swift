@@ -71,6 +71,8 @@ package struct Conversations: Service, ~Copyable {
                 let body = write.body
                 return try setKey.invocation(write.parameters(in: conversation.keys), body: body.span.bytes)
                     .coordinator(&tx)
+            } confirm: {
+                try Contexts.confirm(conditionalWrite: $2, &$3)
             }
         ) { (_, request: KeyWrite, tx) in
             try respond(request.key.name, to: .write, &tx) { conversation, tx -> Response<JSONValue> in

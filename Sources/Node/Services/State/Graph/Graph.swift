@@ -12,7 +12,8 @@ package struct Graph: Service, ~Copyable {
     /// The id of the written node, and the response's status and stamp.
     package typealias Written = (id: UUID, reply: Reply)
 
-    package static let declarations = Declarations(reportedFields: [.node: .all])
+    package static let declarations = Declarations(
+        reportedFields: [.node: .all], clientFields: [.node: ClientFields(.all)])
 
     private static let edgePrefix = "edge/"
     private static let dataPrefix = "data/"

@@ -14,7 +14,8 @@ import Work
 package struct Agents: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.capability, .reputation],
-        reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered", "connected", "beating"])],
+        reportedFields: [.agent: .except(signsOfLife)],
+        clientFields: [.agent: ClientFields(.except(signsOfLife + ["status", "updated"]))],
         reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
         limits: [
             CountLimit(
@@ -23,6 +24,7 @@ package struct Agents: Service, ~Copyable {
                 "prompt_agents", 10_000, of: [.prompt], remedy: "delete some with DELETE /api/prompt-agents/{agent_id}"),
         ])
 
+    private static let signsOfLife = ["heartbeat", "last_seen", "registered", "connected", "beating"]
     /// The minimum interval between writes of one sign of life. Each one is an entry in the log of every node.
     package static let heartbeatIntervalMs: UInt64 = 10_000
 

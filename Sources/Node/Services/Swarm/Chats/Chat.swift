@@ -28,7 +28,7 @@ struct Chat: Sendable {
         /// Set once the chat has been restricted or renamed: the creations that were part of it (`ChatIdentity`).
         static let seal = Stored<[Name]>(.chat, "seal", .list(of: .anyName))
         /// The hybrid clock time at which an open chat was closed to joining. Opening it removes the field.
-        static let closedAt = Stored(.chat, "closed", ChatMembership.packedTime)
+        static let closedAt = Stored<UInt64>(.chat, "closed", .hybridTime)
         static let renamed = Stored(.chat, "renamed", .bool)
         static let bornPrefix = "born/"
     }
@@ -59,6 +59,10 @@ struct Chat: Sendable {
     var owner: Int? { leaders.owner }
     var actingAdmin: Int? { leaders.actingAdmin }
     var memberCount: Int { leaders.memberCount }
+
+    var changes = ChatChanges()
+    /// Whether some of the fields that were read last were disputed.
+    private var wasDisputed = false
 
     var timeline = ChatTimeline()
     /// Whether the receipts document has changed since it was last read.
@@ -107,6 +111,8 @@ struct Chat: Sendable {
     func membership(of agent: Name) -> ChatMembership? { participant(agent).flatMap { self[$0].membership } }
     /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
     func hasRemoved(_ agent: Name) -> Bool { membership(of: agent)?.absence == .removed }
+    /// Whether an agent was a guest when it left.
+    func wasGuest(_ agent: Name) -> Bool { membership(of: agent)?.lastRole == .guest }
 
     // MARK: - Messages
 
@@ -139,7 +145,7 @@ struct Chat: Sendable {
     /// How many messages an agent has sent since it was removed.
     func lateMessages(of participant: Int) -> Int {
         var count = 0
-        let removedAt = self[participant].changed.time
+        let removedAt = self[participant].changedAt
         timeline.descending(from: nil) { entry in
             let isOwn = entry.sender == UInt32(participant) && !entry.isCopy && !generations.isForeign(entry)
             if isOwn, !entry.isImported, entry.time > removedAt { count += 1 }
@@ -200,12 +206,18 @@ struct Chat: Sendable {
         let earlierKeys = identity?.keys
         (identity, host) = whole?.key == key ? (whole, nil) : (nil, whole?.key)
         let earlier = exchange(&revision, with: tx.documents.revision(of: document))
+        _ = Self.reporting(key, tx) { try self.changes.follow(key, in: tx.documents) }
+        let (changes, disputed) = (self.changes, exists ? self.changes.disputedFields : [:])
         func setting<Value>(_ field: Stored<Value>) -> Value? {
-            Self.reporting(key, tx) { try field.value(of: key, tx) }
+            Self.reporting(key, tx) {
+                disputed.isEmpty
+                    ? try field.value(of: key, tx) : try changes.value(of: field, of: key, in: tx.documents)
+            }
         }
         // Closing or opening the chat can change a membership that was not written.
         let earlierClosing = exchange(&closedAt, with: setting(Field.closedAt))
-        let isAnew = isAnew || closedAt != earlierClosing
+        let isAnew =
+            exchange(&wasDisputed, with: !disputed.isEmpty) || wasDisputed || isAnew || closedAt != earlierClosing
         let isUpdate =
             !isAnew && createdAt != 0 && earlierKeys == [key] && identity?.keys == [key]
             && revision?.continues(earlier) == true
@@ -228,7 +240,7 @@ struct Chat: Sendable {
         // A merged creation adds only the agents of which the earlier ones have no record, and none above a member.
         var listed: Set<Int> = []
         for part in identity?.keys ?? [] {
-            tx.documents.readFields(of: DocumentKind.chat.name(part), after: isKnown) { field, value, stamp in
+            func add(_ field: RawSpan, _ value: RawSpan, _ stamp: HybridTimestamp) {
                 if let agent = field.range(after: Field.members.prefix) {
                     guard let number = number(of: field.extracting(agent)), listed.insert(number).inserted,
                         isAnew || self[number].changed != stamp
@@ -246,6 +258,14 @@ struct Chat: Sendable {
                     createdAt = min(createdAt, time)
                     generations.own.insert(time)
                 }
+            }
+            let replaced = part == key ? disputed : [:]
+            tx.documents.readFields(of: DocumentKind.chat.name(part), after: isKnown) { field, value, stamp in
+                if replaced.isEmpty || replaced.index(forKey: Name(field.string)) == nil { add(field, value, stamp) }
+            }
+            for case (let field, let version?) in replaced.sorted(by: { $0.key < $1.key }) {
+                let (name, value) = (field.bytes, version.bytes)
+                add(name.span.bytes, value.span.bytes, version.stamp)
             }
         }
         if exchange(&self.generations, with: generations) != generations { timeline.recount(from: 0) }

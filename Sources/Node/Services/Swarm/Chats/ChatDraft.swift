@@ -51,12 +51,14 @@ extension ChatFields {
 
 /// The parts of a request to send a message that are not in its body.
 struct MessageDestination: JSONRecord {
-    var id: Name = "", traceparent = ""
+    var id: Name = "", traceparent = "", holder: Name?, cursor = ""
 
     static let fields: [JSONField<Self>] = [
         .chat(\.id),
         .field("traceparent", \.traceparent, .text, "A W3C trace context, which the message keeps if it is valid.")
             .inHeader,
+        .turnHolder(\.holder),
+        .field("cursor", \.cursor, .text, "From the feed. The message is refused if others have spoken since."),
     ]
 
     var trace: TraceContext? { traceparent.isEmpty ? nil : try? TraceContext(json: .string(traceparent)) }
@@ -82,7 +84,7 @@ struct ChatDraft: EventDraft {
     /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
     var token: Int?
     var generation = ChatGenerations.unknown, tag: UInt64 = 0
-    private let trace: TraceContext?
+    let destination: MessageDestination
 
     /// The position of the stored message that this one repeats, if any. It cannot repeat one of another existing chat.
     func original(_ bytes: RawSpan, _ tx: borrowing Transaction) -> Int? {
@@ -108,7 +110,7 @@ struct ChatDraft: EventDraft {
         _ fields: ChatFields, _ bytes: RawSpan, to destination: MessageDestination, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let chat = destination.id
-        trace = destination.trace
+        self.destination = destination
         self.fields = fields
         if let key = fields.extras.first?.key { throw ChatFields.unknown(JSONText.text(key, bytes)) }
         if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
@@ -177,7 +179,7 @@ struct ChatDraft: EventDraft {
         if let metadata = fields[.metadata], metadata.kind != .null { out.append(member: "metadata", metadata, bytes) }
         let contentEnd = out.count + 1
         var accepted = accepted
-        accepted.traceparent = trace.map { Array($0.text.utf8) }
+        accepted.traceparent = destination.trace.map { Array($0.text.utf8) }
         accepted.finish(.chat, into: &out)
         return EventView(
             id: id, kind: .chat, typeText: typeRange, address: chatRange, agent: fromRange, receiver: toRange,

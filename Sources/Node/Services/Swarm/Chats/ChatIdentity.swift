@@ -97,24 +97,25 @@ package struct ChatIdentity: Equatable, Sendable {
 
     package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool { membership(of: agent, tx) != nil }
 
-    /// Like `hasMember`, but needs no transaction. Returns false if the agent's record is unreadable.
+    /// Whether the chat lists an agent as a member, registered or not. False if its record is unreadable.
     func lists(_ agent: Name, in documents: DocumentMap) -> Bool {
-        func value<Value>(_ field: Stored<Value>, of key: Name) -> Value? {
-            documents.field(field.name, of: field.kind.name(key)).flatMap { try? field.value(in: [$0]) }
-        }
-        let closedAt = value(Chat.Field.closedAt, of: key)
-        return keys.compactMap { value(Chat.Field.members[agent], of: $0)?.inEffect(closedAt: closedAt) }.first?.isIn
-            ?? false
+        (try? record(of: agent, in: documents))?.isIn ?? false
     }
 
-    /// Nil unless the agent is a member. The first creation with a record of the agent decides.
+    /// Nil unless the agent is a member.
     private func membership(of agent: Name, _ tx: borrowing Transaction) -> ChatMembership? {
-        let closedAt = Chat.reporting(id, tx) { try Chat.Field.closedAt.value(of: key, tx) }
-        for key in keys {
-            let membership = Chat.reporting(id, tx) {
-                try Chat.Field.members[agent].value(of: key, tx)?.inEffect(closedAt: closedAt)
-            }
-            if let membership { return membership.isIn && tx.agents.exists(agent) ? membership : nil }
+        let membership = Chat.reporting(id, tx) { try record(of: agent, in: tx.documents) }
+        return membership?.isIn == true && tx.agents.exists(agent) ? membership : nil
+    }
+
+    /// The first creation with a record of the agent decides.
+    private func record(of agent: Name, in documents: borrowing DocumentMap) throws(NodeError) -> ChatMembership? {
+        let changes = try ChatChanges(of: key, in: documents)
+        let closedAt = try changes.value(of: Chat.Field.closedAt, of: key, in: documents)
+        for part in keys {
+            let record = try (part == key ? changes : ChatChanges()).value(
+                of: Chat.Field.members[agent], of: part, in: documents)
+            if let record { return record.inEffect(closedAt: closedAt) }
         }
         return nil
     }

@@ -15,9 +15,9 @@ import ServiceKit
 ///   with the highest stamp wins, in whatever order the writes arrive.
 /// - **Removal.** Leaving or being removed deletes the role, but writes a new record. It keeps the reason, and its stamp
 ///   tells which of the agent's messages were sent from outside the chat (`Participant.wasOut`).
-/// - **Partitions.** Changes to different agents all survive. If both sides write one agent's record, because it joins,
-///   leaves or is removed, the later write wins. A change of role does not write the record, so it cannot undo a removal.
-///   A merge can leave a chat with two owners, or with none. Readers resolve that without a write (`ChatLeaders`).
+/// - **Partitions.** A removal or demotion voids the concurrent changes of that agent, and a removal also those of its
+///   membership (`ChatChanges`). Among the others, the later write wins. A merge can leave a chat with two owners, or with none.
+///   Readers resolve that without a write (`ChatLeaders`).
 /// - **Closing.** A node that has not heard of the closing still lets agents join. Readers disregard that (`inEffect`).
 struct ChatMembership: JSONRecord {
     /// Why an agent is no longer in the chat.
@@ -29,7 +29,7 @@ struct ChatMembership: JSONRecord {
     /// The agent that added or removed it; nil for itself or an operator.
     var by: Name?
     var absence: Absence?
-    /// The role with which it has retired, and which an import gives back.
+    /// The role with which it has retired, and which an import gives back. Also set for a guest, who returns as one.
     var lastRole: ChatRole?
     /// The earlier periods during which the agent was not a member, oldest first, as hybrid clock times.
     var away: [(from: UInt64, to: UInt64)] = []
@@ -37,17 +37,12 @@ struct ChatMembership: JSONRecord {
     var isAfterRenaming = false
     /// The hybrid clock time of joining, if only an open chat allows it: the agent itself or a plain member has asked.
     var joinedOpenAt: UInt64?
+    /// The hybrid clock time of the original write, if `ChatRepairs` has written the record again.
+    var writtenAt: UInt64?
 
     static let maximumAway = 64
 
-    static let packedTime = JSONType<String>.text(bytes: 16...16).converting(
-        expecting: "16 hexadecimal digits", read: { UInt64($0, radix: 16) },
-        write: { time in
-            var digits: [UInt8] = []
-            digits.append(hex: time, digits: 16)
-            return Name(bytes: digits).text
-        })
-    private static let period = JSONType<[UInt64]>.list(of: packedTime, count: 2...2)
+    private static let period = JSONType<[UInt64]>.list(of: .hybridTime, count: 2...2)
         .converting(read: { (from: $0[0], to: $0[1]) }, write: { [$0.from, $0.to] })
 
     static let fields: [JSONField<Self>] = [
@@ -57,13 +52,14 @@ struct ChatMembership: JSONRecord {
         .field("role", \.lastRole, .optional(.record)).omittingNull,
         .field("away", \.away, .list(of: period, count: 0...maximumAway)),
         .field("after_renaming", \.isAfterRenaming, .bool).omitting(json: "false"),
-        .field("joined_open", \.joinedOpenAt, .optional(packedTime)).omittingNull,
+        .field("joined_open", \.joinedOpenAt, .optional(.hybridTime)).omittingNull,
+        .ifSet("written", \.writtenAt, .hybridTime),
     ]
 
     /// The record as it counts. An agent that has joined after the chat's closing has left at once.
     func inEffect(closedAt: UInt64?) -> Self {
         guard let closedAt, let joinedOpenAt, joinedOpenAt > closedAt else { return self }
-        return Self(isIn: false, sinceMs: sinceMs, absence: .left, away: away)
+        return Self(isIn: false, sinceMs: sinceMs, absence: .left, away: away, writtenAt: writtenAt)
     }
 }
 

@@ -353,7 +353,7 @@ extension Chats {
         var stamp: HybridTimestamp?
         for key in chat.keys {
             try ChatKey(key).unlist(&tx)
-            for kind in [DocumentKind.chat, .receipts, .turn] where tx.documents.exists(kind.name(key)) {
+            for kind in [DocumentKind.chat, .receipts, .turn, .chatChanges] where tx.documents.exists(kind.name(key)) {
                 stamp = try tx.put(kind.name(key), [.remove])
             }
         }
@@ -393,7 +393,8 @@ extension Chats {
         let key = ChatIdentity.holder(of: id, in: tx.documents)?.key ?? id
         var readers = EventReaders(agents.compactMap { $0 })
         readers.chat = key
-        let isOpen = (try? Field.join.value(of: key, tx)) == .open
+        let isOpen =
+            (try? ChatChanges(of: key, in: tx.documents).value(of: Field.join, of: key, in: tx.documents)) == .open
         try tx.publish(topic: eventsTopic, type, source: source, readers: isOpen ? nil : readers, data)
     }
 }

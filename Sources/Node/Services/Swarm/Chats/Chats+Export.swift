@@ -53,7 +53,8 @@ extension Chats {
             try document.filter { !kept.contains(Name($0.name)) }
                 .replace(&tx) { $0 != Chat.Field.topic.name && $0 != Chat.Field.processor.name }
             for entry in former where !absent.contains(entry.key) {
-                let membership = entry.value.adding(absence: entry.field.stamp.time, tx.cluster.uniqueStamp().time)
+                let membership = entry.value.adding(
+                    absence: entry.value.writtenAt ?? entry.field.stamp.time, tx.cluster.uniqueStamp().time)
                 let changes = [Chat.Field.members[entry.key].set(membership), Chat.Field.roles[entry.key].unset]
                 try tx.put(document.name, changes, for: document.owner)
             }

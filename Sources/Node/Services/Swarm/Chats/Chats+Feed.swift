@@ -116,6 +116,29 @@ extension Chats {
             isRecovered: true)
     }
 
+    /// Refuses a sender whose cursor lacks a message that another agent has sent to all members.
+    func checkHasRead(through text: String, _ number: Int, _ sender: Member, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        let chat = index[number]
+        let unseen = try tx.events.unseen(after: cursor(text, of: number), from: chat.createdAt)
+        var speaker: Int?
+        chat.timeline.descending(from: nil) { entry in
+            let counts = !entry.isCopy && !entry.isPrivate && chat.includes(entry) && !chat.isAfterRemoval(entry)
+            if counts, entry.sender != UInt32(sender.participant), tx.events.holds(entry.position),
+                unseen.contains(FoundEvent(at: entry.position, tx.events), tx.events)
+            {
+                speaker = Int(entry.sender)
+            }
+            return speaker == nil && entry.time >= unseen.start
+        }
+        guard let speaker else { return }
+        throw .conflict(
+            "\(chat.name(of: speaker).shown) has spoken in chat \(index.id(of: number).shown) since you read it"
+        )
+        .because(.chatChanged, advice: "read the chat again before you reply")
+    }
+
     /// The hybrid time from which messages are unread for a member.
     private mutating func firstUnreadTime(
         of reader: Member?, in chat: Int, _ tx: borrowing Transaction

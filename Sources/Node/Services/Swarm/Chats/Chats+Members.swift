@@ -61,14 +61,20 @@ extension Chats {
         }
         let isSelf = caller == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
-        try checkMayJoin(agent, as: role ?? .member, chat, by: caller, tx)
+        let isByAdmin = caller.map { index[chat].role(of: $0)?.may(.invite, join: .invite) == true } ?? true
+        let isGuest = index[chat].wasGuest(agent) && !isByAdmin
+        guard !isGuest || role ?? .guest == .guest else {
+            throw .forbidden(
+                "\(agent.shown) was a guest of chat \(index.id(of: chat).shown), and returns as one; ask \(index[chat].membersAllowed(.setRole)) for another role"
+            )
+        }
+        let newRole = role ?? (isGuest ? .guest : .member)
+        try checkMayJoin(agent, as: newRole, chat, by: caller, tx)
         try checkCapacity(of: chat, for: agent, tx)
         try checkCapacity(for: agent, tx)
-        let needsOpenChat =
-            index[chat].type == .group
-            && caller.map { index[chat].role(of: $0)?.may(.invite, join: .invite) != true } == true
+        let needsOpenChat = index[chat].type == .group && !isByAdmin
         let stamp = try bring(
-            agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, needsOpenChat: needsOpenChat, &tx)
+            agent, into: chat, role: newRole, by: isSelf ? nil : caller, needsOpenChat: needsOpenChat, &tx)
         return .created(view(of: agent, in: chat, tx), stamp: stamp)
     }
 
@@ -151,13 +157,15 @@ extension Chats {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
         if let before, before.membership?.isIn == false {
-            away.append((before.changed.time, tx.cluster.uniqueStamp().time))
+            away.append((before.changedAt, tx.cluster.uniqueStamp().time))
         }
         var membership = ChatMembership(
             isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway),
             isAfterRenaming: index[chat].identity?.isRenamed == true)
         if needsOpenChat { membership.joinedOpenAt = tx.cluster.uniqueStamp().time }
-        return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
+        let (record, openness) = (Chat.Field.members[agent], needsOpenChat ? [Chat.Field.join.name] : [])
+        return try put(
+            chat, [record.set(membership), Chat.Field.roles[agent].set(role)], restingOn: [record.name] + openness, &tx)
     }
 
     private func view(of agent: Name, in chat: Int, _ tx: borrowing Transaction) -> MemberView {
@@ -188,7 +196,10 @@ extension Chats {
         var roles = [(agent: index[chat].name(of: participant), role: role)]
         if role == .owner, let owner = index[chat].owner { roles.append((index[chat].name(of: owner), .admin)) }
         let id = index.id(of: chat)
-        let stamp = try put(chat, roles.map { Chat.Field.roles[$0.agent].set($0.role) }, &tx)
+        let demoted = roles.first { $0.agent != caller && $0.role < index[chat].role(of: $0.agent) ?? .guest }
+        let stamp = try put(
+            chat, roles.map { Chat.Field.roles[$0.agent].set($0.role) },
+            revoking: demoted.map { ChatChange.Revocation(agent: $0.agent) }, &tx)
         for (agent, role) in roles {
             try Self.publishUpdate(
                 of: id, "role_changed", agent, by: caller, [("role", .string(role.rawValue))], &tx)
@@ -231,12 +242,14 @@ extension Chats {
         let id = index.id(of: chat)
         let role = index[chat].participant(agent).flatMap { index[chat][$0].role }
         let membership = ChatMembership(
-            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
+            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence,
+            lastRole: absence == .retired || role == .guest ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
         let isPenalized = absence == .removed ? try counts(.removed, of: agent, in: index.key(of: chat), tx) : false
         var changes = [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset]
         if absence == .removed { changes += index[chat].identity?.sealing ?? [] }
-        let stamp = try put(chat, changes, &tx)
+        let removal = absence == .removed ? ChatChange.Revocation(agent: agent, isRemoval: true) : nil
+        let stamp = try put(chat, changes, revoking: removal, &tx)
         if isPenalized { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,

@@ -127,7 +127,11 @@ extension Chats {
             try tx.agents.check(receiver)
             throw .forbidden("to: \(receiver.shown) is not a member of chat \(id.shown) and could not read the message")
         }
-        if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: identity, token: draft.token, tx) }
+        if !draft.isPrivate {
+            try Turns.checkTurn(
+                draft.sender, sender.role, in: identity, token: draft.token, client: draft.destination.holder, tx)
+        }
+        if !draft.destination.cursor.isEmpty { try checkHasRead(through: draft.destination.cursor, chat, sender, tx) }
     }
 
     // MARK: - Pages

@@ -16,7 +16,12 @@ package struct Chats: Service, ~Copyable {
     typealias Member = (participant: Int, role: ChatRole)
 
     package static let declarations = Declarations(
-        erasableFields: [.chat: .only([Chat.Field.topic.name])], reportedFields: [.chat: .all],
+        erasableFields: [.chat: .only([Chat.Field.topic.name])],
+        reportedFields: [.chat: .except([Chat.Field.members.prefix])],
+        clientFields: [
+            .chat: ClientFields(
+                .only([Chat.Field.topic.name, Chat.Field.join.name, Chat.Field.processor.name]), interpret: interpret)
+        ],
         reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
         interpretations: [.chat: { $0.withChatID.asRoleOfRemoved }],
         isChatMember: { ChatIdentity.containing($1, in: $2)?.lists($0, in: $2) ?? false },
@@ -59,11 +64,11 @@ package struct Chats: Service, ~Copyable {
     package var followedEvents: EventKinds { .chat }
 
     package static let interests = Interests(
-        documents: [.chat, .chatID, .receipts, .agent], occurrences: [.output, .requests, .history])
+        documents: [.chat, .chatID, .chatChanges, .receipts, .agent], occurrences: [.output, .requests, .history])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .document(.chat, let key), .document(.chatID, let key):
+        case .document(.chat, let key), .document(.chatID, let key), .document(.chatChanges, let key):
             stale.note(key)
             tx.wake(Self.news(at: ChatKey(key).id))
         case .document(.receipts, let key): index.noteReceipts(key)
@@ -102,16 +107,6 @@ package struct Chats: Service, ~Copyable {
             Conflict(
                 kind: .spokeAfterRemoval, subject: DocumentKind.chat.name(index.id(of: chat)),
                 detail: index[chat].name(of: participant).text, kept: "its messages, tagged after_removal", lost: ""))
-    }
-
-    /// Writes to a chat's document and reloads it.
-    @discardableResult
-    mutating func put(
-        _ chat: Int, _ changes: [DocumentMap.Change], _ tx: inout Transaction
-    ) throws(NodeError) -> HybridTimestamp {
-        let stamp = try tx.put(DocumentKind.chat.name(index.key(of: chat)), changes)
-        reload(index.key(of: chat), tx)
-        return stamp
     }
 
     /// Reads the writes that the current request has made to a chat.

@@ -15,7 +15,7 @@ package struct DeletedChats: ErasedValues {
         package static let fields: [JSONField<Self>] = [
             .required("id", \.id, .anyName), .required("address", \.address, .anyName),
             .required("keys", \.keys, .list(of: .anyName)),
-            .required("generations", \.generations, .list(of: ChatMembership.packedTime)),
+            .required("generations", \.generations, .list(of: .hybridTime)),
         ]
 
         package init() {}

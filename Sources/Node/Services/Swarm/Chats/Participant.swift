@@ -31,6 +31,8 @@ struct Participant: Sendable {
     /// The fields from which `read` and `delivered` were computed. Some may have expired since.
     var receipts: [ReceiptField] = []
 
+    /// The hybrid clock time at which the agent last joined or left.
+    var changedAt: UInt64 { membership?.writtenAt ?? changed.time }
     var isMember: Bool { isAgent && membership?.isIn == true }
 
     /// The hybrid clock time up to which messages count as read, including messages from before the agent joined.
@@ -41,13 +43,13 @@ struct Participant: Sendable {
     /// Whether the agent was not a member at a hybrid clock time, according to this node's state.
     func wasOut(at time: UInt64) -> Bool {
         guard let membership else { return true }
-        if !membership.isIn, time > changed.time { return true }
+        if !membership.isIn, time > changedAt { return true }
         return membership.away.contains { $0.from < time && time < $0.to }
     }
 
     /// The hybrid clock time up to which the agent is known to have had no absence: `wasOut` is false for earlier
     /// times.
-    var inThrough: UInt64 { membership == nil ? 0 : min(changed.time, membership?.away.first?.from ?? .max) }
+    var inThrough: UInt64 { membership == nil ? 0 : min(changedAt, membership?.away.first?.from ?? .max) }
 }
 
 /// The last write to a field of a participant's receipts that this node has read.

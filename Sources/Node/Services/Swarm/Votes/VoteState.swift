@@ -48,9 +48,12 @@ struct VoteResult: JSONRecord {
     /// The log of the node that counted. It is stored in the field's name, not in its value.
     var log = ReplicaID(0)
     var ballots: [Ballot] = [], atMs: UInt64 = 0
+    /// Whether a majority has agreed on it. Stored votes and clusters of version 12 have results without one.
+    var isFinal = false
 
     static let fields: [JSONField<Self>] = [
         .required("ballots", \.ballots, .entries(of: .count)), .required("at", \.atMs, .integer(0...1 << 53 - 1)),
+        .flag("final", \.isFinal),
     ]
 }
 
@@ -67,6 +70,8 @@ struct VoteState: JSONView {
     static let ballotTable = Table(.vote, "ballot", .anyName)
     /// The result from each node that counted the ballots, by log.
     static let resultTable = Table(.vote, "result", VoteResult.jsonType)
+    /// The last proposal of each node. The key is `<node>` or `<node>/<log>`.
+    static let endingTable = Table(.vote, "ending", VoteEnding.jsonType)
     /// How long a vote is kept after its end, in milliseconds: a week.
     static let keptMs: UInt64 = 7 * 86_400_000
 
@@ -85,6 +90,8 @@ struct VoteState: JSONView {
     /// Sorted by agent.
     private(set) var ballots: [Ballot] = []
     private(set) var results: [VoteResult] = []
+    /// The proposals for the end of an open vote.
+    private(set) var endings: [VoteEnding] = []
     private var cancelledMs: UInt64?
     private(set) var published: [Int]?
 
@@ -116,7 +123,15 @@ struct VoteState: JSONView {
         ballotBytes = ballots.reduce(0) { $0 + $1.key.canonical.count }
         results = try Self.resultTable.entries(in: fields).compactMap { entry in
             let ballots = entry.value.ballots.filter { $0.value < options.count }
-            return ReplicaID(text: entry.key.text).map { VoteResult(log: $0, ballots: ballots, atMs: entry.value.atMs) }
+            return ReplicaID(text: entry.key.text).map {
+                VoteResult(log: $0, ballots: ballots, atMs: entry.value.atMs, isFinal: entry.value.isFinal)
+            }
+        }
+        guard status == .open else { return }
+        endings = try Self.endingTable.decisions(in: fields).map { node, entry in
+            var ending = entry.value
+            ending.node = node
+            return ending
         }
     }
 
@@ -141,18 +156,17 @@ struct VoteState: JSONView {
         }
     }
 
-    /// The ballots that count. If the vote ended early because everyone had voted, these are the ballots at that
-    /// moment. If it ended at the deadline, all ballots count, including those replicated later: no node accepts a
-    /// ballot after the deadline.
+    /// The ballots that count: those of the result. If a single node has ended the vote at the deadline, all ballots count,
+    /// including those replicated later: no node accepts a ballot after the deadline.
     private var counted: [Ballot] {
         guard let result else { return ballots }
-        guard result.atMs >= terms.deadlineMs else { return result.ballots }
+        guard !result.isFinal, result.atMs >= terms.deadlineMs else { return result.ballots }
         // Count all ballots, plus any that only the stored result lists, since a damaged disk may have lost a ballot's
         // own field.
         let known = Set(ballots.map(\.key))
         return ballots + result.ballots.filter { !known.contains($0.key) }
     }
-    /// Agents whose ballots, cast on another side of a partition, missed the early end of the vote.
+    /// Agents whose ballots, cast on another side of a partition, missed the end of the vote.
     var late: [Name] {
         guard result != nil else { return [] }
         let counted = Set(counted.map(\.key))
@@ -195,7 +209,7 @@ struct VoteState: JSONView {
         .computed("counts", \.counts, .entries(of: .count)),
         .computed("voted", { $0.counted.map(\.key) }, .list(of: .anyName), "The agents whose ballots count."),
         .computed(
-            "late", \.late, .list(of: .anyName), "Agents that voted on another side of a partition after an early end."),
+            "late", \.late, .list(of: .anyName), "Agents whose ballots the majority lacked when it ended the vote."),
         .computed("ended_at", \.result?.atMs, .optional(.time)),
     ]
 

@@ -85,7 +85,9 @@ extension Votes {
         Route(
             .delete, "/api/votes/{id}", "Cancel a vote", about: "For the agent that opened it.", tag: tag, needs: [],
             statuses: [200: current, 403: "Another agent opened the vote.", 404: unknown, 409: ended],
-            audit: .unlessOwn("vote.cancelled")
+            audit: .unlessOwn("vote.cancelled"),
+            coordinated: Coordination(
+                by: { try locateCancellation($1, $2) }, confirm: { try confirmCancellation($1, $3) })
         ) { try cancel($1, &$2) },
     ]
 }

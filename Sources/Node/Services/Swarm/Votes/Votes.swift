@@ -8,8 +8,7 @@ import ServiceKit
 /// Votes (docs/reference/chats.md), among the members of a chat or all agents of the cluster.
 ///
 /// A vote is a document with one field per agent, so each agent has one ballot even if it votes on several sides of a
-/// partition. The coordinator closes the vote at the deadline. Ballots cast in time on another side of a partition
-/// count when they arrive.
+/// partition. A majority of the nodes ends the vote, once. Ballots that it lacks then are late.
 package struct Votes: Service, ~Copyable {
     package static let declarations = Declarations(
         reports: [Report(topic, on: .cluster, .fixed("votes"))],
@@ -77,24 +76,8 @@ package struct Votes: Service, ~Copyable {
         return .wait(for: end(of: read.path.id), ms: read.waitMs, else: .ok(state.rendered(meter)))
     }
 
-    static func cancel(_ path: VotePath, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
-        let (id, state) = (path.id, try state(of: path.id, tx))
-        try check(.write, state, tx)
-        guard tx.caller.participant ?? state.terms.by == state.terms.by else {
-            throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown); only that agent may cancel it")
-        }
-        if state.status == .cancelled { return .ok(state) }
-        guard state.status == .open else {
-            throw .conflict("vote \(id.shown) has ended: it is \(state.status.rawValue)")
-        }
-        let stamp = try tx.set(VoteState.cancelledField, in: id, to: tx.caller.agent ?? Name(tx.settings.name))
-        let cancelled = try self.state(of: id, tx)
-        try publish("VoteCancelled", cancelled, &tx)
-        return .ok(cancelled, stamp: stamp)
-    }
-
     /// The chat in which a vote is held; nil if it was deleted.
-    private static func chat(_ id: Name, _ creation: ChatCreation?, _ tx: borrowing Transaction) -> ChatIdentity? {
+    static func chat(_ id: Name, _ creation: ChatCreation?, _ tx: borrowing Transaction) -> ChatIdentity? {
         guard let creation else { return ChatIdentity.containing(id, in: tx.documents) }
         return creation.chat(id, in: tx.documents)
     }
@@ -108,11 +91,11 @@ package struct Votes: Service, ~Copyable {
         if let agent = tx.caller.participant { try checkIsMember(agent, of: chat, creation, tx) }
     }
 
-    private static func check(_ verb: Grant.Verb, _ vote: VoteState, _ tx: borrowing Transaction) throws(NodeError) {
+    static func check(_ verb: Grant.Verb, _ vote: VoteState, _ tx: borrowing Transaction) throws(NodeError) {
         try check(verb, vote.terms.motion.chat, vote.chatCreation, tx)
     }
 
-    private static func state(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> VoteState {
+    static func state(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> VoteState {
         guard let state = try VoteState(id, tx.documents) else {
             throw .notFound(
                 "unknown vote \(id.shown): open it with POST /api/votes; if it was opened at another node, send the "
@@ -199,7 +182,7 @@ package struct Votes: Service, ~Copyable {
             let options = motion.options.prefix(20).map(\.text).joined(separator: ", ")
             throw .invalid(field: "option", "expected one of \(options), found \(ballot.option.shown)")
         }
-        guard state.status == .open, tx.nowMs < state.terms.deadlineMs else {
+        guard state.status == .open, state.endings.isEmpty, tx.nowMs < state.terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; the ballot of \(agent.shown) is too late")
         }
         if !state.hasBallot(of: agent) { try Self.checkCapacity(of: state, tx) }
@@ -231,7 +214,7 @@ package struct Votes: Service, ~Copyable {
 
     /// Publishes a change to a vote. Agents outside an open chat can read its events, so one about a vote in a chat
     /// has only the id and the status.
-    private static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
+    static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
         let terms = state.terms
         var fields: [(key: String, value: JSONValue)] = [
             ("vote_id", .name(terms.id)), ("status", .string(state.status.rawValue)),
@@ -263,24 +246,23 @@ package struct Votes: Service, ~Copyable {
             return .settled(.onChange)
         }
         note(state, tx)
-        let name = DocumentKind.vote.name(id)
-        guard tx.cluster.coordinator(of: name, preferred: state.created.replica) == tx.cluster.me else {
+        guard Self.coordinator(of: state, tx) == tx.cluster.me else {
             return .settled(NextCheck(atMs: keptUntilMs(state, tx), isLive: true))
         }
         return .undecided(state)
     }
 
-    /// Counts or deletes a vote that this node coordinates.
+    /// Ends or deletes a vote that this node coordinates.
     private mutating func decide(_ state: VoteState, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
         -> NextCheck
     {
-        var state = state
+        guard state.status != .open else { return try Self.advance(state, dueMs, &tx) }
         let keptUntilMs = keptUntilMs(state, tx)
-        if dueMs != nil, state.status != .open, keptUntilMs == nil {
+        if dueMs != nil, keptUntilMs == nil {
             try tx.cluster.forgetFinished(DocumentKind.vote.name(state.terms.id))
             return .onChange
         }
-        try tx.atomically { try Self.conclude(&state, dueMs, &$0) }
+        try tx.atomically { try Self.announce(state, &$0) }
         return NextCheck(atMs: keptUntilMs ?? state.dueMs, isLive: true)
     }
 
@@ -294,30 +276,6 @@ package struct Votes: Service, ~Copyable {
     private mutating func keptUntilMs(_ state: VoteState, _ tx: borrowing Transaction) -> UInt64? {
         guard state.status != .open else { return nil }
         return documents.keptUntilMs(state.terms.id, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
-    }
-
-    /// Counts the ballots when the time is up or all voters have voted, and publishes each new count once.
-    private static func conclude(_ state: inout VoteState, _ dueMs: UInt64?, _ tx: inout Transaction) throws {
-        let id = state.terms.id
-        if state.status == .open, dueMs == state.dueMs || haveAllVoted(state, tx) {
-            let result = VoteResult(log: tx.cluster.myLog, ballots: state.ballots, atMs: max(dueMs ?? 0, tx.nowMs))
-            try tx.set(VoteState.resultTable["\(result.log)"], in: id, to: result)
-            state = try VoteState(id, tx.documents) ?? state
-        }
-        guard state.status == .decided || state.status == .undecided else { return }
-        let counts = state.counts.map(\.value)
-        guard state.published != counts else { return }
-        try tx.set(VoteState.publishedField, in: id, to: counts)
-        try publish("VoteEnded", state, &tx)
-    }
-
-    private static func haveAllVoted(_ state: VoteState, _ tx: borrowing Transaction) -> Bool {
-        var voters = state.terms.motion.voters
-        if voters.isEmpty, let id = state.terms.motion.chat, let chat = chat(id, state.chatCreation, tx) {
-            voters = Chats.members(of: chat, tx)
-        }
-        return !voters.isEmpty && state.ballots.count >= voters.count
-            && Set(state.ballots.map(\.key)).isSuperset(of: voters)
     }
 
     package func measure(into out: inout MetricsWriter) {

@@ -65,6 +65,15 @@ extension Client {
         return response["deleted"]?.wholeNumber ?? 0
     }
 
+    /// Returns the reports of this agent's writes that have lost to concurrent ones, the newest first. Without an agent, it
+    /// returns all that the client may see (docs/reference/conflicts.md#lost-writes).
+    public func lostWrites() async throws -> [JSONValue] {
+        try await list("/api/events/topic/hypha.cluster").reduce(into: []) { found, event in
+            guard let report = event["data"], let writer = report["writer"] else { return }
+            if agent == nil || writer.string == agent { found.append(report) }
+        }
+    }
+
     /// Sets a value in the shared context. Of concurrent writes, the later one wins.
     public func setContextValue(_ value: JSONValue, for key: String, in namespace: String) async throws {
         try await request(

@@ -42,6 +42,8 @@ public struct Chat: Sendable {
     /// The client that sends the handle's requests.
     public var client: Client
     private let shared: Shared
+    /// Keeps other handles and processes of the agent from sharing this one's turns. Nil shares them.
+    package var holder: String? = Client.randomID()
 
     fileprivate init(client: Client, id: String) { (self.client, shared) = (client, Shared(id: id)) }
 
@@ -127,7 +129,9 @@ public struct Chat: Sendable {
             "id": .string(id ?? Client.randomID()), "content": content, "to": receiver.map { .string($0) },
             "is_private": .bool(isPrivate), "token": turn.map { JSONValue($0) },
         ])
-        return try await request(.post, "/messages", body: message, retry: .idempotent)
+        let path: Client.Path = "/messages"
+        return try await request(
+            .post, path.query(["holder": turn == nil ? holder : nil]), body: message, retry: .idempotent)
     }
 
     /// Returns one page of messages.
@@ -150,6 +154,8 @@ public struct Chat: Sendable {
 
     /// Waits until the agent has the turn. If it gives up, fails or is cancelled, the agent leaves the queue.
     ///
+    /// The turn belongs to this handle and its copies. Other handles of the agent wait for a turn of their own.
+    ///
     /// - Returns: The turn's fencing token, or nil if `timeout` has passed.
     public func takeTurn(timeout: Duration? = nil) async throws -> Int? {
         var token: Int?
@@ -157,7 +163,9 @@ public struct Chat: Sendable {
         do {
             repeat {
                 let wait = min(.seconds(30), deadline.map { max(.zero, $0 - .now) } ?? .seconds(30))
-                let body: JSONValue = ["wait_ms": JSONValue(wait.wholeMilliseconds)]
+                let body = JSONValue.members([
+                    "wait_ms": JSONValue(wait.wholeMilliseconds), "holder": holder.map { .string($0) },
+                ])
                 let turn = try await request(.post, "/speaker/request", body: body, retry: .idempotent)
                 if turn["granted"] == true { token = turn["token"]?.wholeNumber }
             } while token == nil && deadline.map { .now < $0 } ?? true
@@ -176,7 +184,10 @@ public struct Chat: Sendable {
     ///
     /// - Parameter turn: The token of the turn to end, so that a late request cannot end the agent's next turn.
     public func passTurn(_ turn: Int? = nil) async throws {
-        let body = JSONValue.members(["agent_id": .string(client.agentID), "token": turn.map { JSONValue($0) }])
+        let body = JSONValue.members([
+            "agent_id": .string(client.agentID), "token": turn.map { JSONValue($0) },
+            "holder": holder.map { .string($0) },
+        ])
         do { try await request(.post, "/speaker/release", body: body, retry: .idempotent) } catch let error as APIError
             where error.has(.turnEnded)
         {}

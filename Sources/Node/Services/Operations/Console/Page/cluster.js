@@ -151,6 +151,6 @@ export function clusterView({ segments: [name] }) {
     whoSeesWhom(),
     card("Roster", show(useTopology(), roster)),
     card("Past partitions", show(usePartitions(), (all) => h("div.stack", {}, all.map(partition)), none)),
-    conflicts.length > 0 && card("Overruled endings and duplicate payments", conflictList(conflicts)),
+    conflicts.length > 0 && card("Lost writes and other conflicts", conflictList(conflicts)),
   ];
 }

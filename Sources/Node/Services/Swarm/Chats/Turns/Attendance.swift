@@ -40,6 +40,8 @@ struct Attendance: Sendable {
     private(set) var certainty = Certainty.unsettled
     /// The node that took the current request; nil if there is none, or it must not be recorded.
     private(set) var requestNode: ReplicaID?
+    /// When the connections of the agent that the current request names were opened, in milliseconds since the Unix epoch.
+    private(set) var connections: ClosedRange<UInt64>?
 
     /// Every agent counts as present.
     init() {}
@@ -49,6 +51,7 @@ struct Attendance: Sendable {
         for agent in state.agents + (named.map { [$0] } ?? []) {
             standings[agent] = Self.standing(of: agent, requestNode: state.requestNodes[agent], tx)
         }
+        if let named { connections = Self.connections(of: named, tx) }
         if standings.values.contains(where: { !$0.isPresent }), tx.clients.presence.isSettled {
             certainty = tx.agents.isAbsenceCertain ? .inWholeCluster : .onThisSide
         }
@@ -65,13 +68,20 @@ struct Attendance: Sendable {
     /// Tells the coordinator that an agent had a connection when its request arrived. Such a request is no sign of life: it
     /// may be decided after the connection has ended with the agent's crash.
     static func attachment(for input: TurnDecider.Input, _ tx: borrowing Transaction) -> JSONValue? {
-        guard case .ask(let agent, _) = input, tx.clients.presence.isConnected(agent) else { return nil }
+        guard case .ask(let agent, _, _) = input, tx.clients.presence.isConnected(agent) else { return nil }
         return .object([(key: connectedKey, value: .bool(true))])
     }
 
     subscript(agent: Name) -> Standing {
         get { standings[agent] ?? .unconnected }
         set { standings[agent] = newValue }
+    }
+
+    private static func connections(of agent: Name, _ tx: borrowing Transaction) -> ClosedRange<UInt64>? {
+        let times = tx.clients.presence.sessions(of: agent, now: tx.now).filter { !$0.seat.session.isPoll }.map(
+            \.session.sinceMs)
+        guard let oldest = times.min(), let newest = times.max() else { return nil }
+        return oldest...newest
     }
 
     private static func standing(of agent: Name, requestNode: ReplicaID?, _ tx: borrowing Transaction) -> Standing {

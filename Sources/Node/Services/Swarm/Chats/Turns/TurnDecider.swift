@@ -25,18 +25,19 @@ struct TurnDecider: Sendable {
         /// Confirms a proposed turn. In a chat with the rule `strict`, a turn starts as a proposal and takes effect
         /// once a majority of the nodes has stored it, or the rule is turned off.
         case confirm
-        case ask(Name, priority: Int)
+        case ask(Name, priority: Int, holder: Name? = nil)
         /// Grants the turn to an agent; nil means the next agent in the queue.
         case grant(Name?, by: Name)
-        /// An agent releases the turn or leaves the queue; nil means the current holder.
-        case release(Name?, FencingToken?)
+        /// An agent releases the turn or leaves the queue; nil means the current speaker. A request that names
+        /// its `TurnHolder` leaves the turn and the place of any other one alone.
+        case release(Name?, FencingToken?, holder: Name? = nil)
         case revoke(by: Name)
         case setRules(TurnRules, by: Name)
 
         /// The agent that is to get the turn, if the input names one.
         var candidate: Name? {
             switch self {
-            case .ask(let agent, _): agent
+            case .ask(let agent, _, _): agent
             case .grant(let agent, _): agent
             case .look, .due, .spoke, .confirm, .release, .revoke, .setRules: nil
             }
@@ -86,9 +87,9 @@ struct TurnDecider: Sendable {
             end(.released, by: nil, "has sent \(count) messages", into: &effects)
             advance(into: &effects)
         case .confirm: confirm(into: &effects)
-        case .ask(let agent, let priority): try ask(agent, priority, into: &effects)
+        case .ask(let agent, let priority, let holder): try ask(agent, priority, holder, into: &effects)
         case .grant(let agent, let by): try grant(agent, by: by, into: &effects)
-        case .release(let agent, let token): try release(agent, token, into: &effects)
+        case .release(let agent, let token, let holder): try release(agent, token, holder, into: &effects)
         case .revoke(let by):
             // The turn is already revoked, so treat this as a retry.
             if state.highest?.state == .revoked { return }
@@ -109,7 +110,9 @@ struct TurnDecider: Sendable {
 
     // MARK: - Commands
 
-    private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func ask(_ agent: Name, _ priority: Int, _ holder: Name?, into effects: inout [Effect])
+        throws(NodeError)
+    {
         guard attendance[agent] != .offline else {
             throw .conflict("\(agent.shown) has the status offline, and cannot have the turn in chat \(chat.shown)")
                 .because(.agentOffline, advice: "send its heartbeat or change its status first")
@@ -118,15 +121,30 @@ struct TurnDecider: Sendable {
         // If the chat requires a majority, check for one before recognizing a retry. A node in a minority must not tell
         // an agent that it still has the turn, because the majority may have given it to another agent.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
-        // The agent already has the turn, so treat this as a retry.
-        if let granted = state.granted, granted.agent == agent { return }
-        let known = state.position(of: agent).map { state.queue[$0] }
-        if known?.priority == priority { return advance(into: &effects) }
+        // The client already has the turn, so treat this as a retry.
+        if state.granted?.isFor(agent, holder: holder) == true { return }
+        if let granted = state.granted, granted.agent == agent, isGone(granted.holder) {
+            end(.revoked, by: nil, "not present", into: &effects)
+        }
+        let known = state.place(of: agent)
+        if let known {
+            // An agent has one place, and its other clients wait until that is free.
+            let stays = known.holder?.id == holder ? known.priority == priority : !isGone(known.holder)
+            if stays { return advance(into: &effects) }
+        }
         // Keep the arrival order even if two agents request the turn in the same millisecond.
         let sinceMs = known?.sinceMs ?? max(cluster.nowMs, (state.queue.map(\.sinceMs).max() ?? 0) + 1)
-        enqueue(TurnState.Waiting(agent: agent, sinceMs: sinceMs, priority: priority), into: &effects)
+        let asker = holder.map { TurnHolder(id: $0, connections: attendance.connections) }
+        enqueue(TurnState.Waiting(agent: agent, sinceMs: sinceMs, priority: priority, holder: asker), into: &effects)
         if known == nil { publish("speaker_requested", agent, by: agent, into: &effects) }
         advance(into: &effects)
+    }
+
+    /// Whether an earlier client of the agent that asks has ended.
+    private func isGone(_ holder: TurnHolder?) -> Bool {
+        // The holder of a strict turn may still be speaking on the other side of a partition.
+        if state.rules.strict, cluster.mayBePartitioned { return false }
+        return holder?.isGone(given: attendance.connections) ?? false
     }
 
     private mutating func enqueue(_ waiting: TurnState.Waiting, into effects: inout [Effect]) {
@@ -155,17 +173,20 @@ struct TurnDecider: Sendable {
     }
 
     private mutating func release(
-        _ agent: Name?, _ token: FencingToken?, into effects: inout [Effect]
+        _ agent: Name?, _ token: FencingToken?, _ holder: Name?, into effects: inout [Effect]
     ) throws(NodeError) {
         let highest = state.highest
         guard let agent = agent ?? state.granted?.agent else {
             throw .conflict("no agent has the turn in chat \(chat.shown)").because(.turnEnded)
         }
-        if let granted = state.granted, granted.agent == agent, token.map({ $0 == granted.token }) ?? true {
+        func isOwn(_ other: TurnHolder?) -> Bool { holder == nil || other == nil || other?.id == holder }
+        if let granted = state.granted, granted.agent == agent,
+            token.map({ $0 == granted.token }) ?? isOwn(granted.holder)
+        {
             end(.released, by: agent, into: &effects)
             return advance(into: &effects)
         }
-        if token == nil, state.position(of: agent) != nil {
+        if token == nil, let place = state.place(of: agent), isOwn(place.holder) {
             dequeue(agent, into: &effects)
             return publish("speaker_released", agent, by: agent, reason: "left the queue", into: &effects)
         }
@@ -290,10 +311,15 @@ struct TurnDecider: Sendable {
             node: cluster.me, agent: agent,
             token: state.rules.strict ? state.grants.proposalToken(nextToken, by: cluster.me) : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
-        grant.isRequested = state.position(of: agent) != nil || state.proposal?.isRequested == true
+        // A proposal that is made again keeps its client. The agent's place then belongs to another one.
+        let place = state.place(of: agent).flatMap {
+            state.proposal == nil || $0.holder?.id == state.proposal?.holder?.id ? $0 : nil
+        }
+        grant.isRequested = place != nil || state.proposal?.isRequested == true
+        grant.holder = state.proposal?.holder ?? place?.holder
         if state.rules.strict { (grant.isProposal, grant.proposer) = (true, by) }
         write(grant, into: &effects)
-        if state.position(of: agent) != nil { dequeue(agent, into: &effects) }
+        if place != nil { dequeue(agent, into: &effects) }
         if !grant.isProposal { publish("speaker_granted", agent, by: by, grant: grant, into: &effects) }
     }
 
@@ -306,7 +332,7 @@ struct TurnDecider: Sendable {
         var grant = TurnGrant(
             node: cluster.me, agent: proposal.agent, token: proposal.node == cluster.me ? proposal.token : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
-        grant.isRequested = proposal.isRequested
+        (grant.isRequested, grant.holder) = (proposal.isRequested, proposal.holder)
         if state.rules.strict { grant.confirmed = grant.grant }
         write(grant, into: &effects)
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
@@ -324,8 +350,10 @@ struct TurnDecider: Sendable {
         ended.ending = Ending(after: granted, lacksMajority: lacksMajority)
         write(ended, into: &effects)
         // The holder is also in the queue if both sides of a partition have received its request. Another turn would
-        // block the chat, because the agent does not expect it.
-        if state.position(of: granted.agent) != nil { dequeue(granted.agent, into: &effects) }
+        // block the chat, because the client does not expect it.
+        if let place = state.place(of: granted.agent), granted.isFor(place.agent, holder: place.holder?.id) {
+            dequeue(granted.agent, into: &effects)
+        }
         publish("speaker_\(how.rawValue)", granted.agent, by: by, grant: granted, reason: reason, into: &effects)
     }
 
@@ -355,9 +383,10 @@ struct TurnDecider: Sendable {
 }
 
 extension NodeError {
-    /// The error for an agent that acts while another agent has the turn.
+    /// The error for a client that acts while another one has the turn.
     static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant, reason: ErrorReason) -> NodeError {
-        .conflict("not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text)")
+        let speaker = (grant.agent == agent ? "another client of " : "") + grant.agent.shown
+        return .conflict("not your turn: \(speaker) has the turn in chat \(chat.shown) until \(grant.lease.text)")
             .because(reason, advice: "\(agent.shown) can request it with POST /api/chats/{id}/speaker/request")
     }
 }

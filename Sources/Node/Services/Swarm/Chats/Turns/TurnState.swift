@@ -52,6 +52,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     var proposer: Name?
     /// Whether the agent has asked for this turn. A moderator can also grant one unasked.
     var isRequested = false
+    var holder: TurnHolder?
     var ending: Ending?
     var confirmed: GrantVersion?
     /// The time of the write, in milliseconds since the Unix epoch; 0 if not yet written.
@@ -75,22 +76,26 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
             JSONType<UInt64>.integer(0...1 << 48 - 1).converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
         .required("state", \.state, .choice), .field("at", \.atMs, .count), .field("seen", \.seen, .record),
         .field("proposal", \.proposal, .optional(.either(.anyName, .bool))).omittingNull,
-        .field("requested", \.isRequested, .bool).omitting(json: "false"),
+        .field("requested", \.isRequested, .bool).omitting(json: "false"), .ifSet("holder", \.holder, .record),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull,
     ]
 
     func holds(at nowMs: UInt64) -> Bool { state == .granted && lease.runs(at: nowMs) }
+
+    /// Whether this is the turn that a client asks for. One that a moderator has granted unasked is for all of the agent's.
+    func isFor(_ agent: Name, holder id: Name?) -> Bool { self.agent == agent && (!isRequested || holder?.id == id) }
 }
 
 /// The document `turn/<chat>`.
 struct TurnState: Equatable, Sendable {
     /// An agent that waits for the turn. Its name is stored in the field name.
     struct Waiting: JSONRecord, Equatable {
-        var agent: Name = "", sinceMs: UInt64 = 0, priority = TurnState.defaultPriority
+        var agent: Name = "", sinceMs: UInt64 = 0, priority = TurnState.defaultPriority, holder: TurnHolder?
 
         static let fields: [JSONField<Self>] = [
             .required("stamp", \.sinceMs, .count), .field("priority", \.priority, .integer),
+            .ifSet("holder", \.holder, .record),
         ]
     }
 
@@ -130,7 +135,7 @@ struct TurnState: Equatable, Sendable {
         }
         rules = try Self.rulesField.value(in: fields) ?? TurnRules()
         queue = try Self.queueTable.entries(in: fields).map {
-            Waiting(agent: $0.key, sinceMs: $0.value.sinceMs, priority: $0.value.priority)
+            Waiting(agent: $0.key, sinceMs: $0.value.sinceMs, priority: $0.value.priority, holder: $0.value.holder)
         }
         for entry in try Self.requestTable.entries(in: fields) {
             requestNodes[entry.key] = ReplicaID(text: entry.value)
@@ -158,6 +163,7 @@ struct TurnState: Equatable, Sendable {
     var agents: [Name] { (granted.map { [$0.agent] } ?? []) + queue.map(\.agent) }
 
     func position(of agent: Name) -> Int? { queue.firstIndex { $0.agent == agent } }
+    func place(of agent: Name) -> Waiting? { queue.first { $0.agent == agent } }
 
     // MARK: - Changing
 

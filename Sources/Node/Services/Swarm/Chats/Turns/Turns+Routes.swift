@@ -43,19 +43,19 @@ private struct RulesPatch: TurnRequest {
 }
 
 private struct RequestTurn: TurnRequest {
-    var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority, waitMs = 0
+    var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority, waitMs = 0, holder: Name?
 
     static let fields: [JSONField<Self>] = [
         .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The calling agent by default."),
         .field("priority", \.priority, .integer(TurnState.priorities), "10 comes first if the order is `priority`."),
-        .waitMs(\.waitMs),
+        .waitMs(\.waitMs), .turnHolder(\.holder),
     ]
 
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input {
         guard let agent = try caller.agent(or: agent, "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that wants to speak")
         }
-        return .ask(agent, priority: priority)
+        return .ask(agent, priority: priority, holder: holder)
     }
 }
 
@@ -70,15 +70,15 @@ private struct GrantTurn: TurnRequest {
 }
 
 private struct Release: TurnRequest {
-    var chat: Name = "", agent: Name?, token: FencingToken?
+    var chat: Name = "", agent: Name?, token: FencingToken?, holder: Name?
 
     static let fields: [JSONField<Self>] = [
         .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The calling agent by default."),
-        .field("token", \.token, .optional(.record), "The token of the turn."),
+        .field("token", \.token, .optional(.record), "The token of the turn."), .turnHolder(\.holder),
     ]
 
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input {
-        .release(try caller.agent(or: agent, "agent_id"), token)
+        .release(try caller.agent(or: agent, "agent_id"), token, holder: holder)
     }
 }
 
@@ -91,6 +91,10 @@ private struct Revoke: TurnRequest {
 }
 
 struct Speaker: JSONView {
+    struct Asker: Sendable {
+        let agent: Name, holder: Name?
+    }
+
     private struct Place: JSONView {
         let waiting: TurnState.Waiting
 
@@ -101,8 +105,8 @@ struct Speaker: JSONView {
     }
 
     let chat: Name, state: TurnState, holder: TurnGrant?, coordinator: String
-    /// The agent that requested the turn. Set only in the response to such a request.
-    var asker: Name?
+    /// The client that requested the turn. Set only in the response to such a request.
+    var asker: Asker?
 
     static let schemaName: String? = "Speaker"
     static let fields: [JSONField<Self>] = [
@@ -114,16 +118,20 @@ struct Speaker: JSONView {
         .computed("waiting", { $0.state.queue.map(Place.init) }, .record), .inline(computed: \.state.rules),
         .computed("updated_at", { $0.state.updatedMs > 0 ? $0.state.updatedMs : nil }, .optional(.time)),
         .computed("decided_by", \.coordinator, .text, "The name of the coordinating node."),
-        .computed("agent_id", \.asker, .optional(.anyName), "The agent that has requested the turn.").omittingNull,
+        .computed("agent_id", \.asker?.agent, .optional(.anyName), "The agent that has requested the turn.")
+            .omittingNull,
         .computed("granted", \.isGranted, .optional(.bool), "Whether it has the turn now.").omittingNull,
         .computed("position", \.position, .optional(.nullable(.integer)), "Its position in the queue, from 1."),
     ]
 
-    /// Whether the asker is in the queue, or its turn still awaits a majority.
-    var isAskerWaiting: Bool { isGranted == false && asker.map(state.agents.contains) == true }
+    /// Whether the asker's agent is in the queue, or its turn still awaits a majority.
+    var isAskerWaiting: Bool {
+        guard let asker, isGranted == false else { return false }
+        return state.place(of: asker.agent) != nil || state.proposal?.agent == asker.agent
+    }
 
-    private var isGranted: Bool? { asker.map { holder?.agent == $0 } }
-    private var position: Int?? { asker.map { state.position(of: $0).map { $0 + 1 } } }
+    private var isGranted: Bool? { asker.map { holder?.isFor($0.agent, holder: $0.holder) == true } }
+    private var position: Int?? { asker.map { state.position(of: $0.agent).map { $0 + 1 } } }
 }
 
 extension Turns {

@@ -20,6 +20,7 @@ package struct Turns: Service, ~Copyable {
 
     package static let declarations = Declarations(
         reportedFields: [.turn: .except([grantPrefix, TurnState.requestTable.prefix, TurnState.coordinatorField])],
+        clientFields: [.turn: ClientFields(.only([TurnState.rulesField.name]), interpret: Chats.interpret)],
         interpretations: [.turn: { $0.withChatID }])
 
     package static let reconcilers: [Reconciler<Self>] = [
@@ -52,9 +53,9 @@ package struct Turns: Service, ~Copyable {
     }
 
     /// Throws if an agent may not post in a chat because it does not have the turn, according to this node's replica.
-    /// `token` is the fencing token that the message carries, if any.
+    /// `token` is the fencing token that the message carries, and `client` the id of its `TurnHolder`.
     static func checkTurn(
-        _ agent: Name, _ role: ChatRole, in chat: ChatIdentity, token: Int?, _ tx: borrowing Transaction
+        _ agent: Name, _ role: ChatRole, in chat: ChatIdentity, token: Int?, client: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) {
         var state = TurnState()
         if tx.exists(.turn, chat.key) {
@@ -81,7 +82,8 @@ package struct Turns: Service, ~Copyable {
             }
         }
         if let holder {
-            guard holder.agent == agent else {
+            let isOfAnotherClient = token == nil && holder.holder != nil && holder.holder?.id != client
+            guard holder.agent == agent, !isOfAnotherClient else {
                 throw .notYourTurn(agent, in: chat.id, holder, reason: token == nil ? .turnRequired : .turnEnded)
             }
             // The coordinator ends a turn after its last message, but the next one may arrive before that decision.
@@ -139,7 +141,9 @@ package struct Turns: Service, ~Copyable {
         try Self.check(input, in: chat, before.rules, tx)
         let current = Self.speaker(before, in: chat, before.proposal == nil ? before.granted : nil, tx)
         try request.fixed.check(against: current.json, advice: "use POST /api/chats/{id}/speaker/request and /grant")
-        if case .ask(let agent, _) = input, before.granted?.agent != agent, before.position(of: agent) == nil {
+        if case .ask(let agent, _, let holder) = input, before.granted?.isFor(agent, holder: holder) != true,
+            before.position(of: agent) == nil
+        {
             try tx.checkCapacity(
                 of: DocumentKind.turn.name(chat.key), prefix: TurnState.queueTable.prefix,
                 limit: TurnState.maximumQueue,
@@ -150,7 +154,13 @@ package struct Turns: Service, ~Copyable {
         var decider = TurnDecider(chat: chat.id, before, cluster, Attendance(of: before, and: input.candidate, tx))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
+        var change: ChatChange?
+        if decider.state.rules != before.rules {
+            let write = TurnState.rulesField.set(decider.state.rules)
+            change = try tx.with(Chats.self) { try $0.describe([write], in: chat.key, $1) }
+        }
         let stamp = try carryOut(effects, of: decider, in: chat.key, &tx)
+        if let change, let stamp { try tx.with(Chats.self) { try $0.record(change, at: stamp, in: chat.key, &$1) } }
         // Only the node that took the request can let it wait.
         guard let speaker = try Self.response(to: request, tx), request.waitMs == 0 || !speaker.isAskerWaiting else {
             return .proposed(stamp: stamp)
@@ -163,23 +173,23 @@ package struct Turns: Service, ~Copyable {
     mutating func confirm(_ request: some TurnRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Speaker>?
     {
         guard let speaker = try Self.response(to: request, tx) else { return nil }
-        guard let agent = speaker.asker, speaker.isAskerWaiting, request.waitMs > 0 else { return .ok(speaker) }
+        guard let asker = speaker.asker, speaker.isAskerWaiting, request.waitMs > 0 else { return .ok(speaker) }
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(request.waitMs))
-        return try awaitTurn(of: agent, in: request.chat, until: due, nil, &tx)
+        return try awaitTurn(of: asker, in: request.chat, until: due, nil, &tx)
     }
 
     /// Waits until an agent has the turn or has left the queue. It only reads, so it never puts the agent back there.
     ///
     /// The core's own time limit is never reached, because the poll has to be closed when the wait ends.
     private mutating func awaitTurn(
-        of agent: Name, in id: Name, until due: Instant, _ poll: SessionID?, _ tx: inout Transaction
+        of asker: Speaker.Asker, in id: Name, until due: Instant, _ poll: SessionID?, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Speaker> {
         var isWaiting = false
         defer { if !isWaiting { polls.close(poll, &tx) } }
         let chat = try Chats.identity(of: id, tx)
         let state = try TurnState(of: chat.key, tx)
         var speaker = Self.speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
-        speaker.asker = agent
+        speaker.asker = asker
         isWaiting = speaker.isAskerWaiting && tx.now < due && !tx.call.isClosing
         guard isWaiting else { return .ok(speaker) }
         return .wait(
@@ -187,8 +197,8 @@ package struct Turns: Service, ~Copyable {
         ) {
             (turns: inout Self, tx) in
             // The core may refuse a first wait, so the poll is opened in the retry that follows a `confirm`.
-            let poll = poll ?? turns.polls.open(for: agent, &tx)
-            return try turns.awaitTurn(of: agent, in: id, until: due, poll, &tx)
+            let poll = poll ?? turns.polls.open(for: asker.agent, &tx)
+            return try turns.awaitTurn(of: asker, in: id, until: due, poll, &tx)
         }
     }
 
@@ -203,7 +213,7 @@ package struct Turns: Service, ~Copyable {
         // Respond to a change of the rules at once, even if a proposed turn awaits a majority. Only requests that were
         // dispatched under the rule `strict` can wait, and this request may be the one that turns it on.
         case .setRules: return speaker
-        case .ask(let agent, _): speaker.asker = agent
+        case .ask(let agent, _, let holder): speaker.asker = Speaker.Asker(agent: agent, holder: holder)
         default: break
         }
         return state.proposal == nil ? speaker : nil
@@ -229,7 +239,7 @@ package struct Turns: Service, ~Copyable {
                 "\(agent.shown) has the role \(role.rawValue) in chat \(id.shown) and may not \(action); ask \(able)")
         }
         switch input {
-        case .ask(let agent, _): _ = try role(of: agent)
+        case .ask(let agent, _, _): _ = try role(of: agent)
         case .grant(let agent, _):
             try checkLeads("grant or revoke turns", moderator: rules.moderator)
             if let agent { _ = try role(of: agent) }

@@ -27,6 +27,8 @@ struct ChatTakeTurnCommand: TurnTakingCommand {
         // Fail at once if no node is reachable. After that, outlast the failure of the node that grants the turns.
         try await chat.request(.get, "/speaker")
         chat.client.retryTimeout = .seconds(60)
+        // Later commands speak in this turn.
+        chat.holder = nil
         guard let token = try await chat.takeTurn(timeout: timeoutMs.map { .milliseconds($0) }) else {
             throw Problem("the turn did not come within \(durationText(timeoutMs ?? 0)); the agent has left the queue")
         }
@@ -49,7 +51,8 @@ struct ChatPassTurnCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let chat = try await options.identified(for: Self.self).chat(chat)
+        var chat = try await options.identified(for: Self.self).chat(chat)
+        chat.holder = nil
         try await chat.passTurn(turn)
         options.showSpeaker(try await chat.request(.get, "/speaker"))
     }
