@@ -154,6 +154,8 @@ export class Client {
   deleteContext(key: string, options?: { namespace?: string }): Promise<void>;
   /** Deletes all keys of a namespace, or those with a prefix, and returns their number. */
   clearContext(namespace: string, options?: { prefix?: string }): Promise<number>;
+  /** Yields this agent's writes that have lost to concurrent ones, the newest first. Without an agent, all that it may see. */
+  lostWrites(): AsyncIterableIterator<LostWrite>;
 
   /** Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`. */
   postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
@@ -207,7 +209,8 @@ export interface Chat {
 
   /**
    * Sends a message. During the agent's turn, it carries the turn's token. Rejects with the reason `turn_required` if another
-   * agent has the turn or the rules require one, and with `turn_ended` if the agent's own turn is over.
+   * client has the turn or the rules require one, and with `turn_ended` if its own turn is over. In a `turn` that has called
+   * `read`, it rejects with `chat_changed` if others have spoken since. Any other `turn` takes a new one, unless it is strict.
    */
   say<T>(content: T, options?: SayOptions): Promise<ChatMessage<T>>;
   /**
@@ -684,6 +687,18 @@ export interface Message<T = unknown> {
   content: T;
   correlation_id?: string;
   timestamp: string;
+}
+
+/** A write that has lost to a concurrent one. */
+export interface LostWrite {
+  kind: "overwritten_field" | "void_change";
+  /** The document, such as `context/global`. */
+  subject: string;
+  /** Its field, such as `key/plan`. */
+  detail: string;
+  /** The value as JSON text, or `removed` for a deletion, or `erased`. */
+  lost: string;
+  writer: string | null;
 }
 
 export interface ContextEntry<T = unknown> {

@@ -84,8 +84,8 @@ export class Chat {
     refuseUnknownOptions("say", unknown);
     const stored = await this.#blobs.store(content);
     const message = { id, content: stored, to, is_private: isPrivate, message_type: messageType, metadata };
-    /** @param {number} [token] */
-    const send = (token) => this.#routes.send("POST", "/messages", { ...message, token });
+    /** @type {(token?: number, params?: { holder?: string, cursor?: string }) => Promise<any>} */
+    const send = (token, params) => this.#routes.send("POST", "/messages", { ...message, token }, { params });
     const sent = await (isPrivate ? send() : this.#turn.withToken(send));
     // The chat's processor may have changed the content.
     const isUnchanged = JSON.stringify(sent.content) === JSON.stringify(stored);
@@ -96,7 +96,9 @@ export class Chat {
   async read(options = {}) {
     const { last, cursor, ...unknown } = options;
     refuseUnknownOptions("read", unknown);
-    return this.#feed.read({ last, cursor });
+    const messages = await this.#feed.read({ last, cursor });
+    this.#turn.noteRead(this.#feed.cursor);
+    return messages;
   }
 
   /** @type {API.Chat["follow"]} */

@@ -342,6 +342,14 @@ export class Client {
     return this.#deleteAll(`/api/context/${segment(namespace)}`, { prefix }, false);
   }
 
+  /** @type {API.Client["lostWrites"]} */
+  async *lostWrites() {
+    const { agent } = this.#transport.settings;
+    for await (const { data } of this.#transport.paginate("/api/events/topic/hypha.cluster")) {
+      if ("writer" in data && (!agent || data.writer === agent)) yield data;
+    }
+  }
+
   /**
    * @param {string} path
    * @param {API.Params} [params]

@@ -9,6 +9,7 @@ const ADVICE = new Map([
   ["not_a_member", "join it with chat(id), or have a member call chat.add(name)"],
   ["chat_closed", "ask its owner or an admin to call chat.add(name)"],
   ["turn_required", "speak inside chat.turn(async () => { … })"],
+  ["chat_changed", "call chat.read() again before you reply"],
   ["turn_ended", "take another turn with chat.turn() or chat.takeTurn()"],
   ["token_missing", "pass `token` to the client, or set HYPHA_TOKEN as `hypha env` does"],
   ["grant_missing", "ask an operator for a token with this grant; under `hypha run`, declare it in the file's settings"],

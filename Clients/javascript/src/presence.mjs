@@ -1,5 +1,6 @@
 import { hasStatus } from "./errors.mjs";
 import { followFrames } from "./event-stream.mjs";
+import { newId } from "./platform.mjs";
 import { segment } from "./transport.mjs";
 
 /**
@@ -7,6 +8,8 @@ import { segment } from "./transport.mjs";
  * (docs/reference/agents.md#liveness-and-load). It is an event stream, because Node.js 20 has no WebSocket.
  */
 export class Presence {
+  /** The name under which the client holds turns. */
+  holder = newId();
   #transport;
   /** @type {{ opened: Promise<unknown>, stop: AbortController } | undefined} */
   #connection;

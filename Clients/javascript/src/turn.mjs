@@ -22,13 +22,13 @@ export class Turn {
   #routes;
   #presence;
   /**
-   * The agent's latest turn, unless it was passed. `endsAt` is the end of its slot, by `performance.now()`.
-   * @type {{ token: number, isStrict: boolean, endsAt: number, messagesLeft: number } | undefined}
+   * The agent's latest turn, unless it was passed.
+   * @type {{ token: number, isStrict: boolean } | undefined}
    */
   #grant;
   /**
-   * The options of the call of `during` whose body is running.
-   * @type {API.TurnOptions | undefined}
+   * The call of `during` whose body is running. `cursor` is how far it has read the chat.
+   * @type {{ options: API.TurnOptions, cursor?: string } | undefined}
    */
   #block;
   /**
@@ -94,13 +94,10 @@ export class Turn {
       await this.#release;
       for (const wait_ms of polls(leftMs())) {
         const options = { ...retry(), finishesAttempt: true };
-        const speaker = await this.#routes.send("POST", "/speaker/request", { priority, wait_ms }, options);
+        const speaker = await this.#routes.send("POST", "/speaker/request", { priority, wait_ms, holder: this.#presence.holder }, options);
         signal.throwIfAborted();
         if (!speaker.granted) continue;
-        const { token, strict, slot_ms, max_messages } = speaker;
-        if (token !== this.#grant?.token) {
-          this.#grant = { token, isStrict: strict, endsAt: performance.now() + slot_ms, messagesLeft: max_messages ?? Infinity };
-        }
+        this.#grant = { token: speaker.token, isStrict: speaker.strict };
         return speaker;
       }
       throw timedOut();
@@ -127,7 +124,7 @@ export class Turn {
    */
   async pass(options) {
     this.#grant = undefined;
-    const release = this.#routes.send("POST", "/speaker/release", {}, options).catch((error) => {
+    const release = this.#routes.send("POST", "/speaker/release", { holder: this.#presence.holder }, options).catch((error) => {
       // The turn is over already, or the chat has been deleted.
       if (!hasStatus(error, 404, 409)) throw error;
     });
@@ -136,7 +133,7 @@ export class Turn {
   }
 
   /**
-   * The cluster grants the turn to an agent, and cannot tell its calls apart. So they first queue in this process.
+   * The cluster grants the turn to a client, and cannot tell its calls apart. So they first queue in this process.
    * @type {API.Chat["turn"]}
    */
   async during(body, options = {}) {
@@ -163,7 +160,7 @@ export class Turn {
    * @param {API.TurnOptions} options
    */
   async #runBlock(body, options) {
-    this.#block = options;
+    this.#block = { options };
     let result;
     try {
       result = await body().finally(() => (this.#block = undefined));
@@ -176,28 +173,30 @@ export class Turn {
   }
 
   /**
-   * Calls `send` with the token of the current turn, if there is one. Inside `during`, it takes the turn again if that was
-   * revoked before it had run out, as after a failover or a heal. A strict turn promises one speaker, and is not retaken.
-   * Outside, it forgets a turn that has ended.
+   * Records that the running block, if there is one, has read the chat up to a cursor.
+   * @param {string | undefined} cursor
+   */
+  noteRead(cursor) {
+    if (this.#block) this.#block.cursor = cursor;
+  }
+
+  /**
+   * Calls `send` with the token of the current turn, if there is one, and the query of the request. If the turn is over, a
+   * block takes a new one, unless it has read the chat or the turn was strict. Other code forgets the turn.
    * @template T
-   * @param {(token: number | undefined) => Promise<T>} send
+   * @param {(token: number | undefined, params: { holder?: string, cursor?: string }) => Promise<T>} send
    */
   async withToken(send) {
-    const beganAt = performance.now();
     for (let retakes = 0; ; retakes++) {
       const grant = this.#grant;
-      if (!grant) return send(undefined);
-      // Counted before the response, because a concurrent message may be refused earlier than this one is confirmed.
-      grant.messagesLeft--;
+      if (!grant) return send(undefined, { holder: this.#presence.holder });
       try {
-        return await send(grant.token);
+        return await send(grant.token, { cursor: this.#block?.cursor });
       } catch (error) {
-        grant.messagesLeft++;
         if (!hasReason(error, "turn_ended")) throw error;
         if (!this.#block && this.#grant === grant) this.#grant = undefined;
-        const hasRunOut = beganAt >= grant.endsAt || grant.messagesLeft <= 0;
-        if (!this.#block || grant.isStrict || hasRunOut || retakes === MAX_RETAKES) throw error;
-        await this.take(this.#block);
+        if (!this.#block || this.#block.cursor || grant.isStrict || retakes === MAX_RETAKES) throw error;
+        await this.take(this.#block.options);
       }
     }
   }

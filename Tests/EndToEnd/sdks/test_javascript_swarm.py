@@ -203,7 +203,7 @@ def test_a_turn_is_passed_after_errors_timeouts_and_aborts(swarm):
     """)
 
 
-def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(start_guarded, javascript):
+def test_a_turn_is_taken_again_unless_it_is_strict_or_its_block_has_read(start_guarded, javascript):
     cluster = start_guarded()
     javascript(cluster, """
         const [mine, theirs] = [await ada.chat("lab", { create: true }), await bob.chat("lab")];
@@ -211,9 +211,11 @@ def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(start_
         assert(await speakAfter(() => mine.endTurn()));
         await mine.setRules({ strict: true });
         await assert.rejects(speakAfter(() => mine.endTurn()), { reason: "turn_ended" });
-        await mine.setRules({ strict: false, slotMs: 100 });
-        await assert.rejects(speakAfter(() => sleep(200).then(() => until(async () => !(await mine.speaker()).token))), { reason: "turn_ended" });
-        assert.equal((await mine.read()).length, 1);
+        await mine.setRules({ strict: false });
+        await assert.rejects(speakAfter(() => theirs.read().then(() => mine.endTurn())), { reason: "turn_ended" });
+        const interrupt = async () => (await theirs.read(), await mine.endTurn(), await mine.say("first"), theirs.takeTurn());
+        await assert.rejects(speakAfter(interrupt), { reason: "chat_changed" });
+        assert.deepEqual((await mine.read()).map((it) => it.content), ["late", "first"]);
         await Promise.all([ada.close(), bob.close()]);
     """, tokens_of(cluster))
 
@@ -262,10 +264,11 @@ def test_an_ended_turn_is_reported_once_outside_turn_and_after_its_last_message(
         await theirs.say("free");
         await mine.setRules({ maxMessages: 1 });
         await theirs.turn(async () => {
+          await theirs.read({ last: 0 });
           await theirs.say("only");
           await assert.rejects(theirs.say("too many"), { reason: "turn_ended" });
         });
-        assert.deepEqual((await theirs.read()).map((it) => it.content), ["free", "only"]);
+        assert.deepEqual((await mine.read()).map((it) => it.content), ["free", "only"]);
     """)
 
 
@@ -473,7 +476,7 @@ def test_both_sides_of_a_partition_talk_and_catch_up(hosts, start_guarded, javas
         }
         const chats = await Promise.all([ada, cy].map((client) => client.chat("lab", { create: true })));
         await until(async () => (await Promise.all(chats.map((chat) => chat.members()))).flat().length === 4);
-        const followed = await (await ada.chat("lab")).follow();
+        const [reader, followed] = [await ada.chat("lab"), await (await ada.chat("lab")).follow()];
 
         await setLink("down", "2,1");
         const secrets = [await ada.chat("secret", { create: true, open: false }), await cy.chat("secret", { create: true, open: false })];
@@ -486,14 +489,14 @@ def test_both_sides_of_a_partition_talk_and_catch_up(hosts, start_guarded, javas
           await chat.say("together");
         })));
         await until(() => holders === 2);
-        assert.equal((await chats[0].read()).length, 1);
+        assert.equal((await reader.read()).length, 1);
         await setLink("up", "3,3");
         await until(async () => new Set(await Promise.all(chats.map(async (chat) => (await chat.speaker()).token))).size === 1);
         hasHealed = true;
         await speaking;
 
         const [read, heard] = [[], []];
-        await until(async () => read.push(...(await chats[0].read())) === 3);
+        await until(async () => read.push(...(await reader.read())) === 3);
         while (heard.length < 4) heard.push(await next(followed));
         const lines = (messages) => messages.map((it) => `${it.from} ${it.content}`).sort();
         assert.deepEqual(lines(read), ["ada together", "cy apart", "cy together"]);

@@ -335,7 +335,7 @@ def test_a_turn_is_passed_after_an_error_a_cancellation_and_a_timeout(cluster, l
     observer.pass_turn()
 
 
-def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(cluster, lab):
+def test_a_turn_is_taken_again_unless_it_is_strict_or_its_block_has_read(cluster, lab):
     chat, operator = cluster.agent("ada").chat(lab, create=True), cluster.client.chat(lab, join=False)
     with chat.turn():
         operator.end_turn()
@@ -348,9 +348,13 @@ def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(cluste
     assert refused.value.reason == "turn_ended"
     chat.set_rules(strict=False, slot=1)
     with pytest.raises(errors.Conflict, match="slot="), chat.turn():
+        assert contents(chat.read()) == ["again"]
         time.sleep(1.1)
         chat.say("late")
-    assert contents(chat.read()) == ["again"]
+    with chat.turn():
+        time.sleep(1.1)
+        chat.say("slow")
+    assert contents(chat.read()) == ["slow"]
 
 
 def test_the_blocks_of_one_agent_queue_across_tasks_threads_and_clients(cluster, lab):
@@ -409,7 +413,7 @@ def test_a_block_keeps_its_turn_when_others_of_its_agent_nest_time_out_or_are_ca
     assert chat.speaker().current_speaker is None
 
 
-def test_no_turn_is_taken_again_outside_a_block_or_after_its_last_message(cluster, lab):
+def test_no_turn_is_taken_again_outside_a_block(cluster, lab):
     chat = cluster.agent("ada").chat(lab, create=True)
 
     def assert_has_ended():
@@ -426,9 +430,8 @@ def test_no_turn_is_taken_again_outside_a_block_or_after_its_last_message(cluste
         chat.say("free")
         assert chat.speaker().current_speaker is None
     with chat.turn():
-        chat.say("only")
-        assert_has_ended()
-    assert contents(chat.read()) == ["free", "last", "free", "only"]
+        assert chat.say("first").token < chat.say("second").token
+    assert contents(chat.read()) == ["free", "last", "free", "first", "second"]
 
 
 def test_a_moderator_grants_turns_by_priority(cluster, lab):

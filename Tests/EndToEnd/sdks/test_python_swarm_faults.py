@@ -116,7 +116,8 @@ def test_a_request_that_both_sides_have_received_gets_one_turn(cluster):
         ada.take_turn(timeout=PATIENCE_S)
         # The grant has removed her from the queue, and the later write wins.
         pass_skew()
-        cluster.nodes[2].client("ada").request("POST", "/api/chats/lab/speaker/request", {}, idempotent=True)
+        repeated = {"holder": ada._async._client._presence.holder}
+        cluster.nodes[2].client("ada").request("POST", "/api/chats/lab/speaker/request", repeated, idempotent=True)
         cluster.heal()
         eventually(lambda: (it := ada.speaker()).current_speaker == "ada" and it.queue == ["ada"], "ada speaks and waits")
         ada.pass_turn()

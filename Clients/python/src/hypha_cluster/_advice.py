@@ -12,6 +12,7 @@ _ADVICE = {
     "not_a_member": "join with chat(id), or let a member call chat.add(name)",
     "chat_closed": "its owner or an admin can add the agent with chat.add(name)",
     "turn_required": "speak inside `with chat.turn()`",
+    "chat_changed": "call chat.read() again before you reply",
     "turn_ended": (
         "take another turn with chat.turn(); a turn ends when it is passed or revoked, or reaches a limit of "
         "chat.set_rules(slot=..., max_messages=...)"

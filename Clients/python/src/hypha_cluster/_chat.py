@@ -43,8 +43,8 @@ class AsyncChat:
 
         Messages with the same `id`, a UUID, count as one, so that you can repeat the call.
 
-        Raises `Conflict` if another agent has the turn, or if the agent's turn is over. But inside a `turn` block, it
-        takes a revoked turn again, unless that was strict or had reached its `slot` or its `max_messages`.
+        Raises `Conflict` if another client has the turn, or if this one's turn is over. In a `turn` block that has called
+        `read`, it also does so if others have spoken since. Any other block takes a new turn, unless the chat is strict.
         """
         message = {"id": id or random_id(), "from": await self._client._name(), "content": content}
         response = await self._turn.send(message | present(to=to, is_private=private))
@@ -56,7 +56,9 @@ class AsyncChat:
         It also returns older messages that have arrived since, as after a partition. With `last`, it returns only that
         many of the newest messages, and with `cursor` those after that position.
         """
-        return await self._feed.read(last, cursor)
+        messages = await self._feed.read(last, cursor)
+        await self._turn.note_read(self.cursor)
+        return messages
 
     def follow(self, *, last: int | None = None, cursor: str | None = None) -> AsyncStream[ChatMessage]:
         """Like `read`, but returns an endless iterator that waits for further messages.
@@ -121,7 +123,7 @@ class AsyncChat:
         return await self._turn.take(timeout, priority)
 
     async def pass_turn(self) -> None:
-        """Gives up the agent's turn, if it still has it."""
+        """Gives up this client's turn, if it still has it."""
         await self._turn.release()
 
     async def grant_turn(self, name: str | None = None) -> Speaker:

@@ -9,7 +9,7 @@ from ._base_client import BaseClient
 from ._transport import Response
 from ._values import Duration, milliseconds, present, random_id, segment
 from .errors import NotFound
-from .models import ContextEntry
+from .models import ContextEntry, LostWrite
 
 
 def conversation_path(id: str) -> str:
@@ -91,3 +91,9 @@ class ContextClient(BaseClient):
         path = f"/api/context/{segment(namespace)}"
         async for entry in self._transport.pages(path, prefix=prefix or None, order=order, q=search):
             yield ContextEntry.model_validate(entry)
+
+    async def lost_writes(self) -> AsyncIterator[LostWrite]:
+        """Yields the agent's writes that have lost to concurrent ones, the newest first. An operator gets those of all."""
+        async for event in self._transport.pages("/api/events/topic/hypha.cluster"):
+            if "writer" in event["data"] and self._transport.agent in (None, "", event["data"]["writer"]):
+                yield LostWrite.model_validate(event["data"])

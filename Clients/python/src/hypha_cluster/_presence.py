@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from typing import Any
 
 from ._loop import on_io_loop
 from ._transport import Session, Transport, logger
+from ._values import random_id
 from .errors import HyphaError
 
 
@@ -24,6 +26,12 @@ class Presence:
         self._session: Session | None = None
         self._keeper: asyncio.Future[None] | None = None
         self._opening = asyncio.Lock()
+        self._id = random_id()
+
+    @property
+    def holder(self) -> str:
+        """The name under which the client holds turns. A forked process has another one."""
+        return f"{self._id}.{os.getpid()}"
 
     async def hold(self, transport: Transport) -> None:
         """Connects, unless it is connected. Any event loop may call this."""

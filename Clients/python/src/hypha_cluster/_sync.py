@@ -189,6 +189,7 @@ class Client:
     clear_context = _blocking(AsyncClient.clear_context)
     delete_conversation = _blocking(AsyncClient.delete_conversation)
     list_context = _iterating(AsyncClient.list_context)
+    lost_writes = _iterating(AsyncClient.lost_writes)
     post_task = _blocking(AsyncClient.post_task)
     task = _blocking(AsyncClient.task)
     tasks = _iterating(AsyncClient.tasks)

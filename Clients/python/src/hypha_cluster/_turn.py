@@ -50,6 +50,9 @@ class Turn:
         """The object that has the grant of the calling code."""
         return TurnBlock.around_caller(await self._client._name(), self._chat) or self
 
+    async def _asker(self) -> dict[str, Any]:
+        return {"agent_id": await self._client._name(), "holder": self._client._presence.holder}
+
     # Taking and passing
 
     async def take(self, timeout: Duration | None, priority: int | None) -> Speaker:
@@ -74,13 +77,12 @@ class Turn:
         if not response["granted"]:
             raise await self._timeout(f"{response['current_speaker'] or 'no agent'} has it")
         speaker = Speaker.model_validate(response)
-        if holder.grant is None or holder.grant.speaker.token != speaker.token:
-            holder.grant = Grant(speaker, time.monotonic() + speaker.slot_ms / 1000, timeout, priority)
+        holder.grant = Grant(speaker, timeout, priority)
         return speaker
 
     async def _request(self, deadline: float, priority: int | None) -> Any:
         """Each poll requests the turn again. That keeps the agent's place, or restores it after a failover."""
-        request = present(agent_id=await self._client._name(), priority=priority)
+        request = await self._asker() | present(priority=priority)
         await self._client._stay_present()
         for wait_ms in polls(_time_until(deadline)):
             response = await self._address.send(
@@ -102,7 +104,7 @@ class Turn:
         """Without a token, the request also leaves the queue, and ends a turn that another node has granted."""
         self.grant = None
         try:
-            await self._address.send("POST", "/speaker/release", {"agent_id": await self._client._name()}, **options)
+            await self._address.send("POST", "/speaker/release", await self._asker(), **options)
         except Conflict as error:
             logger.debug("the turn was already over: %s", error)
 
@@ -154,19 +156,25 @@ class Turn:
 
     # Messages
 
+    async def note_read(self, cursor: str | None) -> None:
+        """Records that the calling code has read the chat up to a cursor."""
+        if block := TurnBlock.around_caller(await self._client._source(), self._chat):
+            block.cursor = cursor
+
     async def send(self, message: dict[str, Any], retakes: int = _MAX_RETAKES) -> Response:
         """Sends a message with the turn's token. If the turn is over, a block may take it again; other code forgets it."""
-        holder, began = await self._holder(), time.monotonic()
+        holder = await self._holder()
         if (grant := holder.grant) is None:
-            return await self._address.send("POST", "/messages", message)
+            return await self._address.send("POST", "/messages", message, params={"holder": self._client._presence.holder})
+        params = {"cursor": None if isinstance(holder, Turn) or message.get("is_private") else holder.cursor}
         try:
-            return await self._send_in(grant, message)
+            return await self._address.send("POST", "/messages", message | {"token": grant.speaker.token}, params=params)
         except Conflict as error:
             if error.reason != "turn_ended":
                 raise
             if self.grant is grant:
                 self.grant = None
-            if isinstance(holder, Turn) or not retakes or not grant.may_be_taken_again(began):
+            if isinstance(holder, Turn) or holder.cursor is not None or grant.speaker.strict or not retakes:
                 raise
         if not holder.has_ended:
             await self._take(holder, _deadline(grant.timeout), grant.timeout, grant.priority)
@@ -175,12 +183,3 @@ class Turn:
         # The message has outlived its block, which can no longer pass the turn.
         async with self.held(grant.timeout, grant.priority):
             return await self.send(message, retakes - 1)
-
-    async def _send_in(self, grant: Grant, message: dict[str, Any]) -> Response:
-        count = 0 if message.get("is_private") else 1
-        grant.messages += count
-        try:
-            return await self._address.send("POST", "/messages", message | {"token": grant.speaker.token})
-        except Exception:
-            grant.messages -= count
-            raise

@@ -1,6 +1,6 @@
 """The queue in which the `turn()` blocks of one agent and chat wait within a process.
 
-The cluster gives a turn to an agent, and cannot tell that agent's threads and tasks apart.
+The cluster gives a turn to a client, and cannot tell that client's threads and tasks apart.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ class TurnBlock:
 
     def __init__(self) -> None:
         self.grant: Grant | None = None
+        #: How far the block has read the chat. Its messages rest on that.
+        self.cursor: str | None = None
         self.has_ended = False
         self._key: _Key | None = None
 

@@ -186,6 +186,18 @@ class Vote(_Model):
     deadline_at: datetime
 
 
+class LostWrite(_Model):
+    """A write that has lost to a concurrent one (docs/reference/conflicts.md, "Lost writes")."""
+
+    kind: Literal["overwritten_field", "void_change"]
+    #: The document, such as `context/global`, and its field, such as `key/plan`.
+    subject: str
+    detail: str
+    #: The value as JSON text, or `removed` for a deletion, or `erased`.
+    lost: str
+    writer: str | None
+
+
 class ContextEntry(_Model):
     key: str
     value: Any = None
