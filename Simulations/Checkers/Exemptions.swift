@@ -218,6 +218,11 @@ extension Cluster {
         losses.contains { !options.hasDisk($0.node) } || hasLostMajority || startedImages || hadWrongClocks
     }
 
+    /// Whether the faults exceed the guarantee that a majority decides once, or a node runs the previous release.
+    var mayDecideTwice: Bool {
+        mayBreakStrictLeases || mayHaveTwoMajorities || hadHoles || statistics[.refoundings] > 0 || hasRunOldRelease
+    }
+
     /// Whether two sides of a partition may both have a majority: a voter was cloned, or a disk was set back to an
     /// earlier roster and `--cluster-size` does not make up for that.
     var mayHaveTwoMajorities: Bool {

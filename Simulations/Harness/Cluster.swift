@@ -83,6 +83,7 @@ final class Cluster {
     var losses: [Loss] = []
     /// Whether a majority of the members' disks had lost data at some time (see `noteLostMajority`).
     var hasLostMajority = false
+    var hasRunOldRelease = false
     /// The last time at which the files of some archive exceeded `Options.archiveBytes`.
     var archiveFullAt: UInt64?
     /// The datagrams that the attacker has recorded.

@@ -6,9 +6,9 @@ import NodeCore
 
 /// Raises counters in shared context with `If-Match`, at random nodes. Each write has a higher value than all before it.
 ///
-/// Each ETag may be accepted only once, and a refused write must have no effect. The only excuse is a fault that can
-/// hide a decision from the key's next coordinator (`Cluster.interruptions`). Graceful restarts and joins are no such faults. They seldom occur
-/// alone in a fault schedule, so `check` restarts one more node after the run.
+/// Each ETag may be accepted only once, also across partitions and crashes. A refused write must have no effect, unless a
+/// fault can have made its node send it to two coordinators (`Cluster.interruptions`). Graceful restarts and joins are no such
+/// faults. They seldom occur alone in a fault schedule, so `check` restarts one more node after the run.
 final class CounterWorkload: Workload {
     /// Enough keys that each node is likely to coordinate one.
     private static let keys = (0..<8).map { "k\($0)" }
@@ -75,8 +75,8 @@ final class CounterWorkload: Workload {
     }
 
     private func noteAcceptance(of version: String, _ second: Acknowledgement) throws(Violation) {
-        guard let first = accepted.updateValue(second, forKey: version), !isExcused(since: min(first.at, second.at))
-        else { return }
+        guard let first = accepted.updateValue(second, forKey: version) else { return }
+        if cluster.mayDecideTwice, isExcused(since: min(first.at, second.at)) { return }
         throw Violation(
             "an ETag is accepted only once",
             "\(version) was accepted at node \(first.node) (\(first.at) µs) and node \(second.node) (\(second.at) µs)")

@@ -6,9 +6,8 @@ import Votes
 
 /// Opens votes, and casts and changes ballots at random nodes.
 ///
-/// Both sides of a partition may close a vote. In the end all nodes must show the same result, and count every
-/// acknowledged ballot. No ballot can be excluded as late, because these votes close before their deadline only when
-/// all voters have voted.
+/// A result that a client has read never changes. In the end all nodes must show it, and list every acknowledged ballot as
+/// counted or late.
 final class VoteWorkload: Workload {
     private final class Vote {
         let id: String
@@ -100,15 +99,13 @@ final class VoteWorkload: Workload {
             try cluster.everywhere("all nodes show the same result of a vote", request) { ($0, $1) == (status, json) }
             if status == 404, vote.isBackdated ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek { continue }
             if status == 200 { try Self.checkCounts(vote, json) }
-            let voted = Self.agents(json["voted"])
-            for (agent, source) in vote.ballots
-            where cluster.survives(source) && !voted.contains(agent) {
-                throw Violation("an acknowledged ballot is counted", "\(agent): \(json)")
+            let listed = Self.agents(json["voted"]) + Self.agents(json["late"])
+            for (agent, source) in vote.ballots where cluster.survives(source) && !listed.contains(agent) {
+                throw Violation("an acknowledged ballot is counted or late", "\(agent): \(json)")
             }
             for result in vote.results
-            where cluster.survives(result.source) && Self.agents(result.json["voted"]).count > voted.count {
-                throw Violation(
-                    "of two results of a vote, the one with more ballots wins", "\(result.json), then \(json)")
+            where !cluster.mayDecideTwice && ["voted", "counts"].contains(where: { result.json[$0] != json[$0] }) {
+                throw Violation("the result of a vote never changes", "\(result.json), then \(json)")
             }
         }
     }

@@ -167,10 +167,13 @@ extension Cluster {
         {
             deliveries.noteEvent(at: place, of: .key(key, namespace: namespace))
         }
-        for conflict in topic == "hypha.cluster" ? event["data"]?["conflicts"]?.array ?? [] : [] {
+        let report = topic == "hypha.cluster" ? event["data"] : nil
+        for conflict in report?["conflicts"]?.array ?? report.map({ [$0] }) ?? [] {
             guard let namespace = conflict["subject"]?.text?.dropping(prefix: "context/"),
                 let key = conflict["detail"]?.text?.dropping(prefix: "key/"),
-                !["removed", "erased"].contains(conflict["kept"]?.text)
+                conflict["writer"] == nil
+                    ? !["removed", "erased"].contains(conflict["kept"]?.text)
+                    : !["removed", "erased"].contains(conflict["lost"]?.text)
             else { continue }
             deliveries.noteEvent(at: place, of: .key(key, namespace: namespace))
         }

@@ -174,6 +174,7 @@ extension Cluster {
     fileprivate func startOldRelease(spares: Int = 0) throws(Violation) {
         upgrade = VersionInvariants()
         for node in nodes { node.versions = Release.old }
+        hasRunOldRelease = true
         for node in nodes.dropLast(spares) { start(node.index) }
         try awaitVoters(withinMs: 60_000)
     }

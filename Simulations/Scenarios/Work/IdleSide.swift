@@ -252,7 +252,7 @@ struct IdleSideEvent: IdleSide {
 struct IdleSideVote: IdleSide {
     static let name = "idle-side-vote"
     static let invariant =
-        "A vote counts every ballot that was cast before its deadline, on either side of a partition."
+        "Only a majority ends a vote, and the ballots that it lacks then are late."
 
     func play(_ cluster: Cluster) throws(Violation) {
         func cast(_ option: String, by agent: String, at node: Int) throws(Violation) {
@@ -268,9 +268,12 @@ struct IdleSideVote: IdleSide {
         try cluster.isolate([2])
         try cast("no", by: "ada", at: 0)
         try cast("no", by: "bob", at: 2)
-        try cluster.outlastTimers()
-        try cluster.everywhere("the last ballot of each agent counts", .get("/api/votes/v")) {
-            $1["outcome"]?.text == "no" && $1["counts"]?["no"] == .number(2)
+        try cluster.run(milliseconds: 45_000)
+        let lone = try cluster.response(.get("/api/votes/v"), at: 2).1
+        guard lone["status"]?.text == "open" else { throw Violation("a minority ends no vote", "\(lone)") }
+        try cluster.healAndWait()
+        try cluster.everywhere("the majority's ballots count", .get("/api/votes/v")) {
+            $1["outcome"]?.text == "no" && $1["counts"]?["no"] == .number(1) && $1["late"]?.array == [.string("bob")]
         }
     }
 }
