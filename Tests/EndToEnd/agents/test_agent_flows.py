@@ -573,7 +573,7 @@ def test_both_sides_of_a_partition_merge_and_report_conflicts(hosts, make_cluste
     poll(lambda: [node.reachable() for node in three] == [2, 2, 1], 30, "each side knows that it is alone")
     # Strict mode: the majority continues, and the minority returns an error with the reason.
     message = few.refused(503, "1", "2", path=f"/api/chats/{strict['id']}/speaker/request", by=bob)
-    assert "strict" in message, message
+    assert "needs a majority" in message, message
     assert many.post(f"/api/chats/{strict['id']}/speaker/request", by=ada)["current_speaker"] == ada
     # Default mode: both sides grant the turn and the task.
     tokens = {agent: side.post(f"/api/chats/{loose['id']}/speaker/request", by=agent)["token"]
@@ -600,7 +600,8 @@ def test_both_sides_of_a_partition_merge_and_report_conflicts(hosts, make_cluste
                 loser = data["agent_id"]
                 assert tokens[loser] == min(tokens.values()), "of equal tokens, that of the lower node"
                 break
-        assert healing.event()["type"] == "cluster.healed"
+        while (report := healing.event())["type"] != "cluster.healed":
+            assert report["data"]["kind"] == "void_change"
     everywhere(three, f"/api/chats/{loose['id']}/speaker", lambda t: t["current_speaker"] != loser, "one turn")
     everywhere(three, f"/api/agents/{ada}", lambda m: m["metadata"] == {"mood": 1, "weather": 2}, "both new fields")
     # Either write may win, because the nodes' clocks can differ by a few milliseconds.

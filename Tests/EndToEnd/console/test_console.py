@@ -225,7 +225,9 @@ def test_a_partition_and_its_conflicts_are_shown(page, world):
     expect(page.get_by_role("status")).to_have_text(re.compile(r"3 nodes agree\. Healed at [\d:]+, with 1 conflict\."))
     kept = call(a, "GET", "/api/context/kitchen/special")["value"]
     lost = "ramen" if kept == "paella" else "paella"
-    expect(page.get_by_role("list", name="Conflicts")).to_contain_text(re.compile(f"kitchen.*special.*Kept.*{kept}.*Lost.*{lost}"))
+    for card, winner in ("Past partitions", kept), ("Lost writes", "a concurrent write"):
+        conflicts = page.get_by_role("region", name=card).get_by_role("list", name="Conflicts")
+        expect(conflicts).to_contain_text(re.compile(f"kitchen.*special.*Kept.*{winner}.*Lost.*{lost}"))
 
 
 def test_a_run_is_retried_forked_and_cancelled(page, three):

@@ -177,8 +177,8 @@ def test_every_kind_of_document_has_a_rule_a_row_and_an_example(source):
     rows = [re.findall("`(.+?)`", row.split("|")[1]) for row in table.strip().splitlines()]
     assert sorted(kind for row in rows for kind in row) == kinds
     exported = {document["name"].split("/")[0] for line in source.file.read_text().splitlines() for document in json.loads(line).get("documents", [])}
-    # Keys include their expiry, and the sum of old costs takes five weeks.
-    assert set(kinds) - exported - set(rows[-1]) == {"context-expiry", "earlier_spend"}, "add an example to `Source`"
+    # Keys include their expiry and their patches, and the sum of old costs takes five weeks.
+    assert set(kinds) - exported - set(rows[-1]) == {"context-expiry", "context-patches", "earlier_spend"}, "add an example to `Source`"
 
 
 def test_the_content_moves_to_a_new_cluster(source, secured, tmp_path):

@@ -132,7 +132,7 @@ def test_a_conditional_write_is_not_repeated_if_the_response_of_its_coordinator_
     # With this profile, the nodes still consider each other alive when the request times out.
     world = World(tmp_path, profile="lan")
     try:
-        a, b = world.launch("a b", "--ack-timeout", "500ms")
+        a, b, _ = world.launch("a b c", "--ack-timeout", "1s")
         world.drop([b], [a])
         # The first key whose coordinator is b ends the loop. A second attempt there would raise PreconditionFailed.
         with Client([a.url, b.url], ack="local") as client, pytest.raises(errors.OutcomeUnknown):
