@@ -94,12 +94,15 @@ extension Cluster {
 
     // MARK: The queue group
 
-    /// Joins the queue group, which is created if it does not exist. Its deadline is 20 s.
+    /// Joins the queue group, which is created if it does not exist. Its deadline is 20 s. With fewer than three voters, it
+    /// delivers without a majority, so that it survives the loss of a node.
     func openConsumer(at node: Int, topic: String = "tasks.>", maxInFlight: Int = 16) -> Worker {
-        openSocket(
+        let disks = nodes.indices.count(where: options.hasDisk)
+        let takeover = (disks > 0 ? disks : nodes.count) < 3 ? "afterDead" : "majorityOnly"
+        return openSocket(
             at: node,
             #"{"type":"subscribe","group":"\#(WorkerPool.name)","filter":{"topic":"\#(topic)"},"#
-                + #""ack_deadline_ms":20000,"max_in_flight":\#(maxInFlight)}"#)
+                + #""takeover":"\#(takeover)","ack_deadline_ms":20000,"max_in_flight":\#(maxInFlight)}"#)
     }
 
     /// Creates the queue group, and leaves it without a consumer.

@@ -86,7 +86,7 @@ struct MailboxReceivers: Scenario {
     }
 }
 
-/// Both sides of a partition use one mailbox, and accept the same message. Afterwards one node learns late which node
+/// Both sides of a partition accept the same message, and the majority takes it. Afterwards one node learns late which node
 /// coordinates the mailbox.
 struct MailboxHandover: Scenario {
     static let name = "mailbox-handover"
@@ -102,13 +102,15 @@ struct MailboxHandover: Scenario {
         let (first, second) = (try cluster.sendMail(at: 0), try cluster.sendMail(at: 0))
         try cluster.run(milliseconds: 1_000)
         try cluster.isolate([2])
-        try cluster.expectMail([first], by: receivers[2], most: 1, "messages can be taken during a partition")
+        try cluster.expect(
+            503..<504, "a minority hands out no message", .post("/api/bus/mailbox/agent-1/take"), [], at: 2)
+        try cluster.expectMail([first], by: receivers[1], most: 1, "the majority hands out messages")
         // Send one message on both sides, and take only the later copy. The earlier copy must not be offered after the
         // heal.
         let twin = try cluster.sendMail(at: 2, priority: 9)
         try cluster.run(milliseconds: 2_000)
         try cluster.sendMail(at: 0, id: twin, priority: 9)
-        try cluster.expectMail([twin], by: receivers[0], most: 1, "messages can be taken during a partition")
+        try cluster.expectMail([twin], by: receivers[0], most: 1, "the majority hands out messages")
 
         cluster.cut(Cut.between([1], [2]))
         try cluster.eventually("a taken message is gone on both sides", withinMs: 30_000) {
@@ -122,6 +124,9 @@ struct MailboxHandover: Scenario {
             try cluster.run(milliseconds: 20)
         }
         try cluster.healAndConverge()
+        // A request may have failed, because its node lacked the writes of the one that had returned.
+        cluster.requestMail(by: receivers[0], most: 10)
+        try cluster.run(milliseconds: 200)
         let taken = receivers.flatMap { $0.takeMail().joined() }
         guard taken == [second] else { throw Violation("a message is taken once after a partition", "\(taken)") }
         try cluster.expectWaitingMail([], "a message that was taken does not come back")

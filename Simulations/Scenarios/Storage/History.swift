@@ -43,6 +43,9 @@ struct PinnedBacklog: Scenario {
             cluster.leave(node)
             try cluster.run(milliseconds: 15_000)
         }
+        // Nodes with a disk remain voters, and the deliveries need a majority.
+        for node in 0..<2 where cluster.options.hasDisk(node) { try cluster.removeMember(node, at: 2, force: true) }
+        try cluster.run(milliseconds: 5_000)
         try cluster.overflowLog(at: 2)
         try cluster.expectChat(chat, "a flood does not push out chat messages")
         let receiver = cluster.openReceiver(at: 2)
@@ -109,6 +112,8 @@ struct SpilledBacklog: Scenario {
         try cluster.run(milliseconds: 15_000)
         for node in 0..<3 { cluster.leave(node) }
         try cluster.run(milliseconds: 15_000)
+        for node in 0..<3 { try cluster.removeMember(node, at: 3, force: true) }
+        try cluster.run(milliseconds: 5_000)
         try cluster.drainJobs(waiting.sorted(), by: cluster.openConsumer(at: 3), "a job waits until it is finished")
     }
 
