@@ -687,6 +687,8 @@ export interface Message<T = unknown> {
   content: T;
   correlation_id?: string;
   timestamp: string;
+  /** Only in the result of `receive`. It is above 1 if a receiver may have had the message before. */
+  attempt?: number;
 }
 
 /** A write that has lost to a concurrent one. */

@@ -146,7 +146,12 @@ export class Inbox {
     for (const wait_ms of polls(waitMs)) {
       /** @type {import("./transport.mjs").SendOptions} */
       const options = { ack: "local", signal, timeoutMs: wait_ms + 10_000 };
-      const { messages, dropped, dropped_total } = await this.#post("lease", { ...terms, wait_ms }, options);
+      const { messages, dropped, dropped_total } = await this.#post("lease", { ...terms, wait_ms }, options).catch((error) => {
+        // The messages wait until the partition has healed.
+        if (error.code !== "no_majority") throw error;
+        this.#transport.settings.onError(error);
+        return { messages: [] };
+      });
       if (dropped) {
         await this.#post("ack", { dropped_total });
         throw new EventsMissed(`the mailbox has dropped ${dropped} messages before they were received`, []);

@@ -82,6 +82,20 @@ def test_patches_at_three_nodes_keep_all_fields(healthy, name):
     assert not list(clients[0].lost_writes())
 
 
+def test_only_the_majority_hands_out_a_message(tmp_path, caplog):
+    with KeyedCluster(tmp_path) as cluster:
+        token = cluster.token("bob")
+        cluster.agent("ada", 2).send("bob", "refund A17")
+        cluster.partition([cluster.nodes[2]])
+        with Client(cluster.urls[2], token=token, retry_timeout=1) as lone:
+            assert lone.receive() == [] and "needs a majority" in caplog.text
+            with pytest.raises(ZeroDivisionError), Client(cluster.urls_from(2), token=token) as failing:
+                assert [(message.content, message.attempt) for message in failing.receive()] == [("refund A17", 1)]
+                raise ZeroDivisionError
+            cluster.heal()
+            assert [(message.content, message.attempt) for message in lone.receive(wait=30)] == [("refund A17", 2)]
+
+
 def test_a_partition_decides_nothing_twice(tmp_path):
     with KeyedCluster(tmp_path) as cluster:
         ada, bob, cy, eve = (cluster.agent(name, at, fails_over=False) for name, at in {"ada": 0, "bob": 2, "cy": 1, "eve": 2}.items())

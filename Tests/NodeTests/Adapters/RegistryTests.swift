@@ -167,10 +167,10 @@ struct RegistryTests {
             world.send(0, .get("/compat/registry/least-busy?capability=x")).text.hasSuffix(
                 #""message_count":1,"claimed_tasks":0,"waiting_messages":1}"#))
         // Messages that were taken are no longer pending, but they still count towards the agent's load.
-        _ = world.send(0, .post("/api/bus/mailbox/c/take?max=9"))
+        _ = world.take(0, "c")
         world.deliver()
         #expect(leastBusy(0, "x") == "c")
-        _ = world.send(0, .post("/api/bus/mailbox/b/take?max=9"))
+        _ = world.take(0, "b")
         world.deliver()
         #expect(leastBusy(0, "x") == "b")
         for name in ["b", "c"] { _ = world.send(0, .delete("/api/agents/\(name)")) }

@@ -113,15 +113,16 @@ struct CoordinatorChangeTests {
         let agent = try name { $0 }
         let take = Request.post("/api/bus/mailbox/\(agent)/take?max=1")
         world.begin(take, at: 1, id: 8)
+        world.run(milliseconds: 100)
         world.begin(.post("/api/bus/messages"), message(1, to: agent), at: 1, id: 9)
         world.run(milliseconds: 200)
         world.begin(take, at: 2)
         world.silent = [2]
         world.run(milliseconds: 50)
-        #expect(world.responses(2).last?.list.count == 1)
         leave(1)
         world.begin(take, at: 0)
         world.run(milliseconds: 100)
         #expect(statusAfterSilence(at: 0) == 200 && world.responses(0).last?.list.isEmpty == true)
+        #expect(world.responses(2).last?.list.count == 1)
     }
 }

@@ -117,6 +117,7 @@ class EventClient(BaseClient):
         retry_delay: Duration | None = None,
         sharing: Literal["nearest", "even", "related"] | None = None,
         when_full: Literal["refuse", "drop"] | None = None,
+        takeover: Literal["majorityOnly", "afterDead", "never"] | None = None,
         on_gap: GapHandler | None = None,
     ) -> Subscription:
         """Joins a queue group, which gives each event to one of its consumers.
@@ -128,10 +129,13 @@ class EventClient(BaseClient):
         A full backlog refuses publishers if the group's creator may publish on the topic. Otherwise it drops its
         oldest events, which is a gap as in `subscribe`. Pass `when_full="refuse"` to get an error in that case, or
         `"drop"` to accept gaps.
+
+        Events wait while the client's node reaches no majority. If they are safe to repeat, `takeover="afterDead"`
+        delivers them on both sides of a partition.
         """
         command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
         options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
-        options |= present(when_full=when_full)
+        options |= present(when_full=when_full, takeover=takeover)
         gaps, handle = self._gaps_for(on_gap), runner(handler, isolated=self._isolates_handlers)
         accepts_gaps = when_full == "drop" and on_gap is None
         consumer = Consumer(

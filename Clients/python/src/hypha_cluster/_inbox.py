@@ -17,7 +17,7 @@ from ._loop import submit
 from ._packing import MAX_VALUE_BYTES
 from ._transport import POLL, RESPONSE_TIMEOUT, Transport, logger
 from ._values import Duration, present, random_id, segment
-from .errors import APIError, ClusterUnreachable, EventsMissed
+from .errors import APIError, ClusterUnreachable, EventsMissed, NoMajority
 from .models import Message
 
 #: A lease lasts 30 seconds, so several renewals may fail.
@@ -187,7 +187,11 @@ class Inbox:
         batch.path = f"/api/bus/mailbox/{segment(agent)}"
         for wait_ms in polls(wait):
             terms = present(lease=batch.lease, max=limit, wait_ms=wait_ms)
-            leased = await self._post(batch, "lease", terms, headers={"Hypha-Ack": "local"}, timeout=POLL + RESPONSE_TIMEOUT)
+            try:
+                leased = await self._post(batch, "lease", terms, headers={"Hypha-Ack": "local"}, timeout=POLL + RESPONSE_TIMEOUT)
+            except NoMajority as error:
+                logger.warning("messages wait: %s", error)
+                continue
             if leased["dropped"]:
                 await self._post(batch, "ack", {"dropped_total": leased["dropped_total"]})
                 raise EventsMissed(

@@ -38,6 +38,7 @@ class MailboxClient(BaseClient):
         takes. They are offered again if their thread or asyncio task fails or is cancelled, or if the process ends.
         So are those that a loop over them has not reached.
 
+        Messages wait while no node reaches a majority. It then logs a warning after `retry_timeout`, and finds none.
         Raises `EventsMissed` once if the mailbox has dropped messages.
         """
         batch = self._inbox.begin(current_caller())

@@ -358,7 +358,7 @@ class ClockNotReached(APIError):
 
 
 class NoMajority(APIError):
-    """A strict request was sent to the minority side of a partition."""
+    """The request needs a majority of the nodes, and this side of a partition has none."""
 
     code = "no_majority"
 

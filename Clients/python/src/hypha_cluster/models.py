@@ -122,6 +122,8 @@ class Message(_Model):
     correlation_id: str | None = None
     metadata: _Metadata
     timestamp: datetime
+    #: Above 1 if a receiver may have had it before.
+    attempt: int = 1
 
 
 class ChatInfo(_Model):

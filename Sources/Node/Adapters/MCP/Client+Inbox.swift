@@ -35,13 +35,16 @@ extension MCP.Client {
                 Self.text(of: message), of: .message, message["stamp"]?.plain ?? "", atMost: remainingBytes)
             remainingBytes -= content.text.utf8.count
             return Inbox.Message(
-                sender: message["sender"]?.plain ?? "", type: message["message_type"]?.plain ?? "", content: content)
+                sender: message["sender"]?.plain ?? "", type: message["message_type"]?.plain ?? "", content: content,
+                attempt: message["attempt"]?.wholeNumber ?? 1)
         }
         let chats = (unread["chats"]?.elements ?? []).filter { $0["unread"]?.wholeNumber ?? 0 > 0 }.prefix(20)
         let inbox = Inbox(
             messages: messages, remaining: waiting["count"]?.wholeNumber ?? 0,
             dropped: lease["dropped"]?.wholeNumber ?? 0, unreadChats: chats.map { $0["chat_id"]?.plain ?? "" })
-        var lines = messages.map { "\($0.sender) (\($0.type)): \($0.content.shown)" }
+        var lines = messages.map {
+            "\($0.sender) (\($0.type)\($0.attempt > 1 ? ", possibly repeated" : "")): \($0.content.shown)"
+        }
         if inbox.dropped > 0 { lines.append("\(inbox.dropped) messages for you were dropped before you took them.") }
         if inbox.remaining > 0 { lines.append("\(inbox.remaining) more messages are waiting. Call check_inbox again.") }
         lines += zip(chats, inbox.unreadChats).map {

@@ -155,10 +155,11 @@ struct SentMessage: ToolOutput {
 
 struct Inbox: ToolOutput {
     struct Message: JSONView {
-        let sender: String, type: String, content: Excerpt
+        let sender: String, type: String, content: Excerpt, attempt: Int
 
         static let fields: [JSONField<Self>] = [
             .computed("sender", \.sender, .text), .computed("message_type", \.type, .text),
+            .computed("attempt", \.attempt, .count).omitting(json: "1"),
             .inline(computed: \.content),
         ]
     }

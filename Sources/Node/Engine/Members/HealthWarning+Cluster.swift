@@ -42,8 +42,9 @@ extension HealthWarning {
     static func majorityWarning(_ kernel: borrowing Kernel) -> HealthWarning? {
         guard kernel.admission.hasState, case let votes = kernel.majority, !votes.isHere else { return nil }
         let message =
-            "this node reaches only \(votes.reachable) of the \(votes.needed) nodes that a majority needs, so strict "
-            + "requests, conditional writes and ack=majority fail, and no vote ends; start the absent members or repair the network (`hypha members` lists them)"
+            "this node reaches only \(votes.reachable) of the \(votes.needed) nodes that a majority needs, so jobs, "
+            + "direct messages, votes and strict work wait, and conditional writes and ack=majority fail; start the absent "
+            + "members or repair the network (`hypha members` lists them)"
         return HealthWarning(.noMajority, tenant: kernel.settings.tenant, votes.isLost ? Majority.lostAdvice : message)
     }
 }

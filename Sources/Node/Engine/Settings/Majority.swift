@@ -15,6 +15,11 @@ package struct Majority: Equatable, Sendable {
         + "running node has; start those disks if they exist, then run `hypha member remove NAME --force` "
         + "for each replaced node until all vote"
 
+    /// For the log of a node that founds or completes a cluster of two.
+    static let pairAdvice: String =
+        "a cluster of two nodes needs both for a majority: while one is down, the other accepts writes, but jobs, direct "
+        + "messages, votes and strict work wait, and conditional writes fail; add a third node to survive the loss of one"
+
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }
 
     /// Throws 503 unless this node reaches a majority. `what` names the request in the error message.

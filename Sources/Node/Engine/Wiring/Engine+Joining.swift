@@ -13,6 +13,7 @@ extension Engine {
         if let newest { kernel.adopt(version: newest, &reaction) }
         KeyCommands.createKeysetIfNeeded(isFounding: true, &kernel, &reaction)
         reaction.log(.info, "founded the cluster \(id)")
+        if kernel.settings.clusterSize == 2 { reaction.log(.info, Majority.pairAdvice) }
         return id
     }
 
@@ -56,6 +57,9 @@ extension Engine {
             let next = joining.nextAdmission(&history, blobs, &kernel, &reaction)
             guard next != kernel.admission else { return }
             receive(.declare(next, isImpaired: kernel.cluster.membership.me.isImpaired), RawSpan(), &reaction)
+            if next == .voter, kernel.settings.clusterSize == 1, kernel.cluster.roster.electorate.count == 2 {
+                reaction.log(.info, Majority.pairAdvice)
+            }
         }
     }
 

@@ -140,8 +140,8 @@ extension Dispatcher {
             let outcome = entry.coordinator.guarantee ?? "the request may still have taken effect"
             giveUp(number, &engine, &reaction) { node, subject in
                 entry.answer != nil && entry.coordinator.needsLease
-                    ? "no majority has stored the decision of \(node) about \(subject) within \(timeoutMs) "
-                        + "ms; it may still take effect. Retry at a node on the majority side"
+                    ? "no majority has stored the decision of \(node) about \(subject) within \(timeoutMs) ms; "
+                        + "\(entry.coordinator.guarantee ?? "it may still take effect"). Retry at a node on the majority side"
                     : "\(node), the coordinator of \(subject), did not respond within \(timeoutMs) ms; \(outcome). "
                         + "Retry in a moment: if that node is dead, another one takes over"
             }

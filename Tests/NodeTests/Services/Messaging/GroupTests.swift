@@ -202,6 +202,7 @@ struct GroupTests {
         it.consume(1, at: 0, options: ",\"ack_deadline_ms\":500,\"max_attempts\":10")
         it.silent = [1]
         it.post(1, at: 0)
+        it.run(1)
         #expect(it.deliveries.map(\.attempt) == [1])
         it.acknowledge(id(1), session: 1, at: 0, nack: 0)
         it.work()
@@ -246,6 +247,7 @@ struct GroupTests {
         it.consume(1, at: 0, options: ",\"max_attempts\":3")
         it.silent = [1]
         it.post(1, at: 0)
+        it.run(1)
         for _ in 0..<5 {
             it.acknowledge(id(1), session: 1, at: 0, nack: 0)
             it.work()
@@ -316,16 +318,39 @@ struct GroupTests {
         #expect(it.world.send(0, .post("/api/groups/g/ack"), #"{"id":7}"#).status == 400)
     }
 
+    @Test("delivers only on the side with a majority, so each event comes once")
+    func majority() {
+        var it = GroupWorld(nodes: 3)
+        it.consume(9, at: 0)
+        it.run(50)
+        it.world.close(9, at: 0)
+        it.run(50)
+        it.post(1, at: 2)
+        it.run(50)
+        it.world.cutOff = [2]
+        it.run(5_000)
+        it.consume(1, at: 0)
+        it.consume(2, at: 2)
+        it.post(2, at: 2)
+        it.run(5_000)
+        #expect(it.deliveries.map(\.session) == [1] && it.deliveries.allSatisfy { $0.id == id(1) && $0.attempt > 1 })
+        #expect(it.group(2)["waits_for_majority"] as? Bool == true && it.group(0)["waits_for_majority"] == nil)
+        it.world.cutOff = []
+        it.run(10_000)
+        #expect(it.deliveries.map(\.id) == [id(1), id(2)])
+    }
+
     @Test("may be created on two sides of a partition, and is one group when it heals")
     func madeTwice() {
         var it = GroupWorld(nodes: 2)
         it.world.cutOff = [0]
         it.run(5_000)
-        it.consume(1, at: 0)
+        let onBothSides = #","takeover":"afterDead""#
+        it.consume(1, at: 0, options: onBothSides)
         it.run(10)
         // The group is there, though this side does not know it yet.
         for number in 1...4 { it.post(number, at: 1) }
-        it.consume(2, at: 1)
+        it.consume(2, at: 1, options: onBothSides)
         for number in 5...10 { it.post(number, at: number % 2) }
         it.run(100)
         #expect(it.counts.count == 6)

@@ -23,7 +23,7 @@ private func trio() -> NodeWorld {
 
 @Suite("Mailboxes under faults")
 struct MailboxFaultTests {
-    @Test("Both sides of a partition serve; afterwards no taken message returns, and none is lost")
+    @Test("Both sides of a partition accept messages, and only the majority hands them out; none is lost")
     func partition() {
         var world = trio()
         for number in 1...6 { _ = world.send(number % 3, message(number)) }
@@ -32,18 +32,51 @@ struct MailboxFaultTests {
         world.run(milliseconds: 10_000)
         for number in 7...8 { _ = world.send(0, message(number)) }
         for number in 9...10 { _ = world.send(2, message(number)) }
-        let there = world.taken(2, max: 3)
+        #expect(world.take(2).object["code"] as? String == "no_majority")
         let here = world.taken(0, max: 3) + world.taken(1, max: 2)
-        #expect(there.count == 3 && Set(here).count == 5)
+        #expect(Set(here).count == 5)
         world.cutOff = []
         world.run(milliseconds: 20_000)
         let rest = world.peek(0)
         for i in 1..<3 { #expect(world.peek(i) == rest) }
-        #expect(Set(rest).isDisjoint(with: there + here))
-        #expect(Set(rest + there + here) == Set((1...10).map { id($0) }))
+        #expect(Set(rest).isDisjoint(with: here))
+        #expect(Set(rest + here) == Set((1...10).map { id($0) }))
         let last = world.taken(0, max: 1) + world.taken(1) + world.taken(2)
         #expect(last.count == rest.count && Set(last) == Set(rest), "one owner again")
         #expect(Set(world.nodes.map { $0.engine.kernel.documents.hash }).count == 1)
+    }
+
+    @Test(
+        "A node that has just been cut off hands out nothing, and loses nothing", arguments: 0..<3, ["take", "lease"])
+    func justCutOff(lone: Int, verb: String) {
+        var world = trio()
+        for number in 1...2 { _ = world.send(lone, message(number)) }
+        #expect(world.taken(lone, max: 1) == [id(1)])
+        world.cutOff = [lone]
+        let body = verb == "lease" ? #"{"lease":"l","lease_ms":9000}"# : ""
+        let request = Request.post("/api/bus/mailbox/bob/\(verb)?ack=local")
+        #expect(world.sendAndWait(lone, request, body).status == 503)
+        #expect(!world.sendAndWait(lone, request, body).text.contains(id(2)), "nor does a repetition get it")
+        world.run(milliseconds: 10_000)
+        world.rejoin()
+        #expect(world.taken(lone) == [id(2)])
+    }
+
+    @Test("The majority counts a delivery of a node that it has lost", arguments: 0..<3)
+    func attempts(lone: Int) {
+        var world = trio()
+        func attempts(at i: Int, lease: String) -> [Int?] {
+            let terms = #"{"lease":"\#(lease)","lease_ms":9000}"#
+            let leased = world.sendAndWait(i, .post("/api/bus/mailbox/bob/lease?ack=local"), terms).object
+            return (leased["messages"] as? [[String: Any]] ?? []).map { $0["attempt"] as? Int }
+        }
+        _ = world.send(lone, message(1))
+        #expect(attempts(at: lone, lease: "a") == [1] && attempts(at: lone, lease: "a") == [1])
+        world.cutOff = [lone]
+        world.run(milliseconds: 10_000)
+        #expect(attempts(at: (lone + 1) % 3, lease: "b") == [2])
+        world.run(milliseconds: 10_000)
+        #expect(world.take((lone + 2) % 3).list.map { $0["attempt"] as? Int } == [3])
     }
 
     @Test("A broadcast outlives its age limit for a mailbox that was opened on the other side of a partition")
@@ -74,7 +107,7 @@ struct MailboxFaultTests {
         var world = trio()
         #expect(world.taken(0).isEmpty)
         world.run(milliseconds: 500)
-        world.cutOff = [2]
+        world.cutOff = [0]
         world.run(milliseconds: 5_000)
         for number in [1, 2] { _ = world.send(0, message(number, to: receiver)) }
         world.run(milliseconds: 10)
@@ -215,7 +248,7 @@ struct MailboxFaultTests {
         world.run(milliseconds: 10_000)
         _ = world.send(2, message(4))
         _ = world.send(2, message(5, to: "new"))
-        #expect(world.taken(2, max: 1) == [id(2)])
+        #expect(world.taken(1, max: 1) == [id(2)])
         _ = world.post(0, anyEvent)
         world.healByMerging()
         for i in 0..<3 {

@@ -17,9 +17,9 @@ struct MessageLeasesTests {
 
     @Test("The newest write for a message counts, in any order of the nodes' fields")
     func newestWins() throws {
-        let first = MessageLeases.Lease(id: "a", holder: "desk", untilMs: 9_000, version: 1)
-        let returned = MessageLeases.Lease(version: 2)
-        let second = MessageLeases.Lease(id: "b", untilMs: 5_000, version: 3)
+        let first = MessageLeases.Lease(id: "a", holder: "desk", untilMs: 9_000, version: 1, attempt: 1)
+        let returned = MessageLeases.Lease(version: 2, attempt: 1)
+        let second = MessageLeases.Lease(id: "b", untilMs: 5_000, version: 3, attempt: 2)
         for order in [[first, returned, second], [second, first, returned], [returned, second, first]] {
             var merged = MessageLeases()
             for lease in order {
@@ -29,6 +29,14 @@ struct MessageLeasesTests {
             #expect(merged[message] == second)
             #expect(merged.nextEndMs(after: 4_999) == 5_000 && merged.nextEndMs(after: 5_000) == nil)
         }
+    }
+
+    @Test("Two leases that have not seen each other both count as attempts")
+    func concurrent() {
+        var merged = MessageLeases()
+        merged.merge(MessageLeases.Lease(id: "b", version: 2, attempt: 1), of: message)
+        merged.merge(MessageLeases.Lease(id: "a", version: 1, attempt: 1), of: message)
+        #expect(merged[message] == MessageLeases.Lease(id: "b", version: 2, attempt: 2))
     }
 
     @Test("A lease from a clock that is far ahead hides nothing")

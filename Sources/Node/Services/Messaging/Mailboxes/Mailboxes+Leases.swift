@@ -4,24 +4,41 @@ import Gossip
 import JSON
 import ServiceKit
 
-/// Leasing, renewing and acknowledging messages. A lease is a take whose second step hides the messages instead of
-/// removing them. Renewals and acknowledgements need no coordinator, because their writes merge.
+/// Leasing, renewing and acknowledging messages. A lease is a take that only hides the messages, and does not
+/// remove them. Renewals and acknowledgements need no coordinator, because their writes merge.
 extension Mailboxes {
     /// Hides messages under a lease, or offers them again if it has no id.
     mutating func write(
         _ lease: MessageLeases.Lease, of messages: [Mailbox.Entry], for agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
         guard !messages.isEmpty else { return }
-        let (document, field) = (DocumentKind.mailbox.name(agent), MessageLeases.prefix + tx.cluster.me.description)
         let (all, entries) = (leases(of: agent, tx), Self.names(of: messages, tx))
         let waiting = Set(Self.names(of: index.waiting(for: agent, tx), tx))
-        var (own, lease) = (MessageLeases(), lease)
-        if let stored = tx.documents.value(of: field, in: document) { try? own.merge(field: stored.span.bytes) }
-        own.keep { waiting.contains($0) && all[$0] == $1 }
-        lease.version = max(tx.cluster.uniqueStamp().time, all.version(of: entries) &+ 1)
-        for entry in entries { own.merge(lease, of: entry) }
-        try tx.put(document, [.set(field: field) { own.encode(into: &$0) }])
+        var own = Self.ownLeases(of: agent, tx)?.leases ?? MessageLeases()
+        own.keep { waiting.contains($0) && all[$0]?.version == $1.version }
+        let version = max(tx.cluster.uniqueStamp().time, all.version(of: entries) &+ 1)
+        for (message, entry) in zip(messages, entries) {
+            var lease = lease
+            (lease.version, lease.attempt) = (version, 0)
+            lease.count(after: all.lease(of: message, tx))
+            own.merge(lease, of: entry)
+        }
+        try tx.put(DocumentKind.mailbox.name(agent), [.set(field: Self.leaseField(tx)) { own.encode(into: &$0) }])
         index.note(agent)
+    }
+
+    private static func leaseField(_ tx: borrowing Transaction) -> String {
+        MessageLeases.prefix + tx.cluster.me.description
+    }
+
+    /// The leases that this node has written, and the stamp of its last write.
+    static func ownLeases(of agent: Name, _ tx: borrowing Transaction) -> (
+        leases: MessageLeases, stamp: HybridTimestamp
+    )? {
+        guard let field = tx.documents.field(leaseField(tx), of: DocumentKind.mailbox.name(agent)) else { return nil }
+        var own = MessageLeases()
+        try? own.merge(field: field.value.span.bytes)
+        return (own, field.stamp)
     }
 
     mutating func leases(of agent: Name, _ tx: borrowing Transaction) -> MessageLeases {

@@ -146,14 +146,15 @@ extension Mailboxes {
             mailboxes: index.openCount, waiting: index.countWaiting(tx), dropped: index.droppedCount)
     }
 
-    /// Reads the messages at the given positions that the caller may see, up to the size limit of a response.
+    /// Reads the messages that the caller may see, each with its `attempt`, up to the size limit of a response.
     ///
     /// Unlike a `Page`, the result is not cut short when the request exceeds its CPU budget: the messages are marked as
     /// taken, so any that were omitted would be lost.
-    static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Messages {
+    static func messages(_ entries: [(position: Int, attempt: UInt64?)], _ tx: borrowing Transaction) -> Messages {
         var (messages, bytes) = (Messages(), 0)
-        for position in positions where bytes < Self.maximumTakenBytes {
-            guard let json = tx.events.read(at: position, for: tx.caller, { $0.array }) else { continue }
+        for (position, attempt) in entries where bytes < Self.maximumTakenBytes {
+            guard var json = tx.events.read(at: position, for: tx.caller, { $0.array }) else { continue }
+            if let attempt { json.insert(contentsOf: ",\"attempt\":\(attempt)".utf8, at: json.count - 1) }
             messages.append(Encoded(bytes: json))
             bytes += json.count
         }

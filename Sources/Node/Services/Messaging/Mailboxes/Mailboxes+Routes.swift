@@ -5,6 +5,8 @@ import ServiceKit
 
 extension Mailboxes {
     private static let tag = Tag("Direct messages", label: "bus", readsAgent: false)
+    private static let undecided =
+        "This node reaches no majority, or the mailbox's coordinator does not respond. Nothing was taken; try again."
     private static let owner = [Need.act(as: "{agent_id}")]
 
     package static let routes: [Route<Self>] = [
@@ -33,7 +35,7 @@ extension Mailboxes {
                 """,
             tag: tag, needs: owner, traits: .take,
             statuses: [
-                200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
+                200: "The messages.", 503: undecided,
             ], audit: .exempt(.delivery),
             coordinated: coordination()
         ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
@@ -45,7 +47,7 @@ extension Mailboxes {
                 """,
             tag: tag, needs: owner, traits: .end,
             statuses: [
-                200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
+                200: "The messages.", 503: undecided,
             ], audit: .exempt(.delivery),
             coordinated: coordination()
         ) { (mailboxes, lease: LeaseRequest, tx) in try mailboxes.take(lease, &tx) }.example(#"{"lease":"batch-1"}"#),

@@ -29,12 +29,9 @@ extension PlainTake {
 
 /// Taking messages from a mailbox, at any node.
 ///
-/// A take has two steps. First, the mailbox's coordinator reserves messages for the client. Then the client's node
-/// marks them as taken or leased in the mailbox's document, and responds. The write is therefore in that node's log before the
-/// client gets the messages, and messages that were reserved for a lost client or node become available again.
-///
-/// As long as all nodes agree on the coordinator, no message is taken twice. During a partition there may be two
-/// coordinators, and both may hand out the same message.
+/// A take has two steps. First, the mailbox's coordinator reserves messages for the client, for which it needs the majority's
+/// lease. Then the client's node hands them over (`Mailboxes+Handing.swift`). The write is therefore in that node's log before
+/// the client gets the messages, and messages that were reserved for a lost client or node become available again.
 extension Mailboxes {
     /// The data that the client's node attaches to a take request when it forwards it to the coordinator.
     private struct Context: JSONRecord {
@@ -42,10 +39,19 @@ extension Mailboxes {
         /// For each log, the last entry before those that the client's node still has. The coordinator may still hold
         /// such entries, but must not reserve them.
         var dropped: [EntryName] = []
+        /// The id of the lease under which a plain take waits for a majority.
+        var lease: String?
 
         static let fields: [JSONField<Self>] = [
             .required("agent", \.agent, .name), .required("dropped", \.dropped, entryNames),
+            .ifSet("lease", \.lease, .text),
         ]
+
+        /// The lease that a majority has to store before the client gets its messages; nil if none has to.
+        func proposal(for input: some TakeInput, _ tx: borrowing Transaction) -> LeaseTerms? {
+            guard Mailboxes.needsMajority(tx) else { return nil }
+            return input.terms ?? lease.map { LeaseTerms(id: $0, durationMs: Int(tx.settings.ackTimeoutMs) * 2) }
+        }
 
         /// Returns the context of the current request; nil if no coordinator was chosen for it.
         static func of(_ tx: borrowing Transaction) throws(NodeError) -> Context? {
@@ -64,7 +70,7 @@ extension Mailboxes {
         }, write: { Dictionary(grouping: $0) { Name($0.log.description) }.mapValues { $0.map(\.sequence) } })
 
     /// The messages that the coordinator selects for a client.
-    private struct Selection {
+    struct Selection {
         /// All waiting messages, copies included.
         let waiting: [Mailbox.Entry]
         let chosen: [Mailbox.Entry]
@@ -80,11 +86,15 @@ extension Mailboxes {
     /// peer that is not ready to decide.
     private mutating func locate(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Coordinator? {
         var context = Context()
-        if let known = try Context.of(tx) { context.agent = known.agent } else { context.agent = try input.mailbox(tx) }
-        let (agent, subject) = (context.agent, "the mailbox of \(context.agent.shown)")
+        if let known = try Context.of(tx) {
+            (context.agent, context.lease) = (known.agent, known.lease)
+        } else {
+            context.agent = try input.mailbox(tx)
+        }
+        let agent = context.agent
         if case .peer = tx.call.client {
             guard tx.cluster.allows(.coordinate), index.mailbox(of: agent, tx) != nil else { return nil }
-            return Coordinator(coordinator(of: agent, tx), of: subject)
+            return Self.decider(coordinator(of: agent, tx), context, tx)
         }
         // Open the mailbox only on the first run of the request, so that one that is closed during a long poll stays
         // closed.
@@ -92,16 +102,16 @@ extension Mailboxes {
             try open(agent, &tx)
             if let terms = input.terms { try begin(terms, for: agent, &tx) }
         }
-        guard repeated(input, for: agent, tx).isEmpty, !mustWait(input, for: agent, tx) else { return nil }
+        guard repeated(input, for: agent, tx).isEmpty else { return Self.decider(tx.cluster.me, context, tx) }
+        guard !mustWait(input, for: agent, tx) else { return nil }
+        if input.terms == nil, context.lease == nil, Self.needsMajority(tx) { context.lease = tx.newID().text }
         guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
                 .limitReached,
                 "the limit of agents in this node's mailbox index is reached; use another node, or restart this one")
         }
         let node = coordinator(for: input, of: agent, tx)
-        guard node != tx.cluster.me || !tx.cluster.allows(.coordinate) else {
-            return Coordinator(node, of: subject, attachment: context.json)
-        }
+        guard node != tx.cluster.me || !tx.cluster.allows(.coordinate) else { return Self.decider(node, context, tx) }
         // Before it decides, the coordinator must have replicated this node's writes and the messages that are waiting
         // here.
         var read = VersionVector()
@@ -113,32 +123,40 @@ extension Mailboxes {
             return kept > 1 ? EntryName(log: last.log, sequence: kept - 1) : nil
         }
         // Any node may have written a lease, so the coordinator then needs all that this node has.
-        let after = leases(of: agent, tx).isEmpty ? read : nil
-        return Coordinator(node, of: subject, attachment: context.json, after: after, guarantee: "nothing was taken")
+        return Self.decider(node, context, after: leases(of: agent, tx).isEmpty ? read : nil, tx)
+    }
+
+    private static func decider(
+        _ node: ReplicaID, _ context: Context, after: VersionVector? = nil, _ tx: borrowing Transaction
+    ) -> Coordinator {
+        var found = Coordinator(
+            node, of: "the mailbox of \(context.agent.shown)", attachment: context.json, after: after,
+            guarantee: "nothing was taken")
+        found.checksLease = needsMajority(tx)
+        return found
     }
 
     /// Takes messages for a client of this node, or reserves them for a client of a peer.
     mutating func take<Input: TakeInput>(_ input: Input, _ tx: inout Transaction) throws(NodeError)
         -> Response<Input.Output>
     {
-        guard let context = try Context.of(tx) else {
-            let agent = try input.mailbox(tx)
-            let again = repeated(input, for: agent, tx)
-            guard !again.isEmpty else { return wait(input, for: agent, tx) }
-            return try hand(Selection(waiting: [], chosen: again, excess: []), of: agent, to: input, &tx)
-        }
+        guard let context = try Context.of(tx) else { return wait(input, for: try input.mailbox(tx), tx) }
         let agent = context.agent
         if case .peer(let peer, let number) = tx.call.client {
-            return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
+            return try reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
         }
-        // This node is not the coordinator, or the long poll has nothing to take. That happens when a forwarded request
-        // is retried and `locate` returns nil. The handler cannot start waiting at that point, so return an empty
-        // reservation, for which `confirm` waits.
-        guard coordinator(for: input, of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
-            return .proposed([:])
+        var found = Selection(waiting: [], chosen: repeated(input, for: agent, tx), excess: [])
+        if found.chosen.isEmpty {
+            // This node is not the coordinator, or the long poll has nothing to take. That happens when a forwarded request
+            // is retried and `locate` returns nil. The handler cannot start waiting at that point, so return an empty
+            // reservation, for which `confirm` waits.
+            guard coordinator(for: input, of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
+                return .proposed([:])
+            }
+            found = select(input.most, of: input.type, for: agent, tx)
         }
-        let found = select(input.most, of: input.type, for: agent, tx)
-        return try hand(found, of: agent, to: input, &tx)
+        try Self.checkMajority(for: found, of: agent, &tx)
+        return try hand(found, of: agent, to: input, under: context.proposal(for: input, tx), &tx) ?? .proposed([:])
     }
 
     /// The messages that an earlier request with the same lease has received.
@@ -151,13 +169,14 @@ extension Mailboxes {
 
     private mutating func reserve<Input: TakeInput>(
         _ input: Input, _ context: Context, for request: Reservations.Request, _ tx: inout Transaction
-    ) -> Response<Input.Output> {
+    ) throws(NodeError) -> Response<Input.Output> {
         let agent = context.agent
         var entries = reservations.entries(of: agent, for: request) ?? []
         if entries.isEmpty {
             var dropped = VersionVector()
             for entry in context.dropped { dropped.advance(entry.log, to: entry.sequence) }
             let found = select(input.most, of: input.type, for: agent, except: dropped, tx)
+            try Self.checkMajority(for: found, of: agent, &tx)
             entries = Self.names(of: found.chosen, tx)
             // Drop the oldest messages if the mailbox is overfull. `settle` also names this node as the coordinator in
             // the mailbox's document, so that all nodes learn of it.
@@ -175,14 +194,18 @@ extension Mailboxes {
     }
 
     /// The second step of a take, on the client's node: takes the messages that the coordinator has reserved. Returns
-    /// nil until this node has replicated them.
+    /// nil until this node has replicated them, and a majority has stored their lease.
     private mutating func confirm<Input: TakeInput>(
         _ input: Input, _ proposal: JSONValue, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Input.Output>? {
         let reserved = Set(try Self.entryNames.read(proposal))
-        guard let agent = try Context.of(tx)?.agent, tx.cluster.allows(.coordinate),
+        guard let context = try Context.of(tx), tx.cluster.allows(.coordinate),
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
+        let (agent, terms) = (context.agent, context.proposal(for: input, tx))
+        if let terms, case let held = messages(of: agent, tx, under: { $0.id == terms.id }), !held.isEmpty {
+            return try confirm(held, of: agent, to: input, under: terms, &tx)
+        }
         // Go back to waiting if nothing was reserved, or if the client of a long poll is disconnecting and would lose
         // the messages. That releases any reservation, and the wait ends at once if the client has closed or timed out.
         guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return wait(input, for: agent, tx) }
@@ -193,7 +216,8 @@ extension Mailboxes {
             reserved.contains(tx.events.name(ofEntryAt: $0.position))
         }
         guard chosen.isEmpty else {
-            return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, to: input, &tx)
+            let found = Selection(waiting: waiting, chosen: chosen, excess: [])
+            return try hand(found, of: agent, to: input, under: terms, &tx)
         }
         // All reserved messages are gone. After a partition, the coordinator may not know yet that they were taken, so
         // retry until the timeout.
@@ -203,28 +227,6 @@ extension Mailboxes {
                     + "was taken. Retry in a moment")
         }
         return .restart
-    }
-
-    /// Marks the chosen messages as taken or leased, and responds with them.
-    private mutating func hand<Input: TakeInput>(
-        _ found: Selection, of agent: Name, to input: Input, _ tx: inout Transaction
-    ) throws(NodeError) -> Response<Input.Output> {
-        // The client may have lost its access while it waited. Taking messages for it would lose them.
-        let key = agent.bytes
-        guard tx.caller.may(.act, .agent, key.span.bytes) else {
-            throw .forbidden("the grant `act agent \(agent.shown)` is needed to take these messages; nothing was taken")
-        }
-        // Copy the messages before marking them as taken. That appends to the log, which may then drop its oldest
-        // entries, including these messages.
-        let messages = Self.messages(found.chosen.map(\.position), tx)
-        for message in found.chosen { latencies.taken.observe(Self.ageUs(at: message.position, tx)) }
-        settle(agent, found.waiting, taken: input.terms == nil ? found.chosen : [], dropped: found.excess, &tx)
-        if let terms = input.terms {
-            let lease = MessageLeases.Lease(
-                id: terms.id, holder: terms.holder ?? "", untilMs: tx.nowMs + UInt64(terms.durationMs))
-            try write(lease, of: found.chosen, for: agent, &tx)
-        }
-        return .ok(Input.output(messages, from: index.mailbox(of: agent, tx)))
     }
 
     static func names(of messages: [Mailbox.Entry], _ tx: borrowing Transaction) -> [EntryName] {
@@ -242,7 +244,7 @@ extension Mailboxes {
     }
 
     /// Waits for a new message, or for the end of a lease.
-    private mutating func wait<Input: TakeInput>(_ input: Input, for agent: Name, _ tx: borrowing Transaction)
+    mutating func wait<Input: TakeInput>(_ input: Input, for agent: Name, _ tx: borrowing Transaction)
         -> Response<Input.Output>
     {
         let mailbox = index.mailbox(of: agent, tx)

@@ -64,6 +64,7 @@ extension MessageFields {
 struct Message: JSONView {
     private let id: UUID, sender: String, receiver: String, type: String, content: JSONValue
     private let run: String, correlation: String, metadata: JSONValue, priority: Int, accepted: AcceptedFields
+    private let attempt: Int?
 
     static let schemaName: String? = "Message"
     static let fields: [JSONField<Self>] = [
@@ -73,6 +74,10 @@ struct Message: JSONView {
         .computed("correlation_id", \.correlation, .text).omitting(json: "\"\""),
         .computed("metadata", \.metadata, .object), .computed("priority", \.priority, .integer(0...10)),
         .inline(computed: \.accepted),
+        .computed(
+            "attempt", \.attempt, .optional(.count),
+            "In a lease, and in a take if it is above 1, which means that a receiver may have had the message before."
+        ).omittingNull,
     ]
 }
 

@@ -22,14 +22,22 @@ struct MessageLeases: Sendable {
         var untilMs: UInt64 = 0
         /// The hybrid time of the write. The highest one counts.
         var version: UInt64 = 0
+        /// How many leases the message has had, including this one.
+        var attempt: UInt64 = 0
 
         func isNamed(_ name: String) -> Bool { id == name || holder == name }
 
         /// A lease that ends later than any client can ask for was written under a wrong clock.
         func isActive(atMs now: UInt64) -> Bool { now < untilMs && untilMs - now <= 2 * maximumMs }
 
+        /// Counts the attempts of an earlier lease of the same message.
+        mutating func count(after earlier: Lease?) {
+            let isNew = !id.isEmpty && id != earlier?.id
+            attempt = max(attempt, min(earlier?.attempt ?? 0, UInt64(UInt32.max)) + (isNew ? 1 : 0))
+        }
+
         fileprivate func supersedes(_ other: Lease) -> Bool {
-            (other.version, other.untilMs, other.id) < (version, untilMs, id)
+            (other.version, other.untilMs, other.id, other.attempt) < (version, untilMs, id, attempt)
         }
     }
 
@@ -40,7 +48,11 @@ struct MessageLeases: Sendable {
     subscript(entry: EntryName) -> Lease? { leases[entry] }
 
     mutating func merge(_ lease: Lease, of entry: EntryName) {
-        if leases[entry].map(lease.supersedes) ?? true { leases[entry] = lease }
+        guard let known = leases[entry] else { return leases[entry] = lease }
+        var (newer, older) = lease.supersedes(known) ? (lease, known) : (known, lease)
+        // The two may not have seen each other.
+        newer.count(after: older)
+        leases[entry] = newer
     }
 
     mutating func keep(where isKept: (EntryName, Lease) -> Bool) { leases = leases.filter { isKept($0.key, $0.value) } }
@@ -60,7 +72,7 @@ struct MessageLeases: Sendable {
             let lease = Lease(
                 id: try cursor.text(bytes, limit: Self.maximumNameBytes),
                 holder: try cursor.text(bytes, limit: Self.maximumNameBytes), untilMs: try cursor.varint(bytes),
-                version: try cursor.u64(bytes))
+                version: try cursor.u64(bytes), attempt: try cursor.varint(bytes))
             for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
                 merge(lease, of: EntryName(log: try cursor.replica(bytes), sequence: try cursor.varint(bytes)))
             }
@@ -74,6 +86,7 @@ struct MessageLeases: Sendable {
             out.append(text: lease.holder)
             out.append(varint: lease.untilMs)
             out.append(littleEndian: lease.version)
+            out.append(varint: lease.attempt)
             out.append(varint: UInt64(entries.count))
             for entry in entries.sorted(by: { ($0.log, $0.sequence) < ($1.log, $1.sequence) }) {
                 out.append(replica: entry.log)

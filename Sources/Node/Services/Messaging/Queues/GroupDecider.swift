@@ -219,6 +219,12 @@ struct GroupDecider: Sendable {
     /// The number of entries currently assigned to consumers.
     var inFlight: Int { consumers.reduce(0) { $0 + $1.inFlight } }
 
+    /// Whether `handOut` may assign an entry that the other side of a partition could take over.
+    var needsMajority: Bool {
+        guard options.takeover == .majorityOnly, !consumers.isEmpty else { return false }
+        return freshCount > 0 || !retries.isEmpty
+    }
+
     /// When `tick` is due.
     var wake: Instant? { .earliest(deadlines.oldest?.due, delayed.first?.due) }
 

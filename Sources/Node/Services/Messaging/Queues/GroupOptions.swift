@@ -20,7 +20,7 @@ package enum GroupName {
 enum Takeover: String, CaseIterable, Sendable {
     /// The next node takes over once the node is declared dead or has left.
     case afterDead
-    /// The same, but only on a side of a partition that sees more than half of the cluster.
+    /// The same, but only a side of a partition with more than half of the cluster hands out any event (`DeliveryGate`).
     case majorityOnly
     /// The events wait until the node returns, or leaves the roster.
     case never
@@ -68,7 +68,7 @@ package struct GroupOptions: JSONRecord, Equatable {
     package init() {}
 
     init(group: String, filter: [UInt8]) {
-        self.filter = filter
+        (self.filter, takeover) = (filter, .majorityOnly)
         deadLetterTopic = Name(SystemTopic.deadLetters(of: group))
     }
 
@@ -103,7 +103,7 @@ extension GroupOptions.Overrides {
             "The topic for events that are still unacknowledged after `max_attempts`."),
         .field(
             "takeover", \.takeover, .optional(.choice),
-            "When another node may take over from a coordinator that is gone."),
+            "Which side of a partition delivers: by default only one with a majority, and with `afterDead` both."),
         .field(
             "sharing", \.sharing, .optional(.choice),
             "Whether a group prefers a consumer at the event's node, shares evenly, or gives the events of one "

@@ -14,6 +14,7 @@ extension Queues {
         guard new != watch.view else { return }
         let gone = watch.view.present.subtracting(new.present)
         watch.view = new
+        gate.follow(new, tx)
         for name in table.groups.keys.sorted() {
             decide(name, .clusterChanged(new), &tx)
             if !gone.isEmpty { update(name, &tx) { $0.lost(gone, new.present.sorted(), into: &$1) } }

@@ -271,6 +271,7 @@ private struct GroupView: JSONView {
     }
 
     let name: String, group: QueueGroup, createdMs: UInt64?, open: Int, hasMore: Bool, dropped: Int, archivedBytes: Int
+    let awaitsMajority: Bool
     var sessions: [Consumer]?, logs: [Progress]?
 
     static let schemaName: String? = "Group"
@@ -283,6 +284,9 @@ private struct GroupView: JSONView {
         .computed("in_flight", \.group.decider.inFlight, .count),
         .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
         .computed("has_more", \.hasMore, .bool, "More events may wait in the log or in the archive."),
+        .computed(
+            "waits_for_majority", \.awaitsMajority, .bool, "This node reaches no majority, and so hands out no event."
+        ).omitting(json: "false"),
         .computed(
             "archived_bytes", \.archivedBytes, .count, "The size of the unfinished events in this node's archive."),
         // Exclude assignments that the consumer's node rejected, since they never reached a client.
@@ -309,6 +313,7 @@ private struct GroupView: JSONView {
                 && tx.events.head(of: log) >= decider.joined(log).next(from: decider.first(of: log))
         }
         hasMore = group.backlog != nil || group.paging != nil || hasUnscannedLog
+        awaitsMajority = group.options.takeover == .majorityOnly && !decider.view.hasMajority
         dropped = Queues.dropped(in: name, tx)
         archivedBytes = tx.retention.heldBytes[name]?.values.reduce(0, +) ?? 0
         guard isDetailed else { return }

@@ -22,7 +22,8 @@ extension Queues {
     }
 
     private var decisionsDue: Instant? {
-        isDue ? Instant(microseconds: 0) : .earliest(groupsDue, .earliest(watch.nextOrphan, idleDue))
+        guard !isDue else { return Instant(microseconds: 0) }
+        return .earliest(.earliest(groupsDue, gate.opensAt), .earliest(watch.nextOrphan, idleDue))
     }
 
     /// Follows the groups and the cluster, and delivers the events that coordinators have assigned to local consumers.
@@ -45,6 +46,7 @@ extension Queues {
     private mutating func coordinateGroups(_ tx: inout Transaction) {
         defer { isDue = false }
         if let idleDue, idleDue <= tx.now { deleteIdleGroups(&tx) }
+        if let due = gate.opensAt, due <= tx.now { touched.formUnion(gate.release(at: tx.now)) }
         if let due = groupsDue, due <= tx.now {
             groupsDue = nil
             let soon = tx.now.advanced(milliseconds: 1)
@@ -183,6 +185,7 @@ extension Queues {
 
     private mutating func handOut(_ name: String, _ tx: inout Transaction) {
         guard !RestorePause(tx).holds(document: GroupTable.document(name), tx) else { return }
+        if table.groups[name]?.decider.needsMajority == true, !gate.admits(name, &tx) { return }
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ entry: EntryKey, _ position: Int?) -> Bool {
             if let position, !tx.events.holds(position) || !tx.events.index.isCanonicalOrStandIn(position) {

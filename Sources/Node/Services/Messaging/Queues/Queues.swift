@@ -83,6 +83,7 @@ package struct Queues: Service, ~Copyable {
     package static let exports: [ExportRule] = [.exportOnly(.group, .work)]
     var mail = GroupMail()
     var watch = ClusterWatch()
+    var gate = DeliveryGate()
     package var table = GroupTable()
 
     package init() { stale.noteEverything() }
@@ -159,6 +160,7 @@ package struct Queues: Service, ~Copyable {
         if authors.note(occurrence, tx) { recheckSponsors() }
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
+        case .membersChanged: for name in gate.release(at: tx.now) { touch(name) }
         case .eventsDeleted: forgetDeleted(&tx)
         case .eventsDropped(let entries): forgetDeleted(&tx, dropped: entries)
         case .backlogRead(let page, let reader): sendPage(page, to: reader, tx)

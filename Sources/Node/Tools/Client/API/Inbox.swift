@@ -72,6 +72,10 @@ public actor Inbox {
                 batch = Batch(lease: lease, stamps: messages.compactMap { $0["stamp"] }, renewals: renew(lease))
             }
             return messages
+        } catch let error as APIError where error.code == "no_majority" {
+            // The messages wait until the partition has healed.
+            client.onWarning(error.message)
+            return []
         } catch {
             await release(lease)
             throw error

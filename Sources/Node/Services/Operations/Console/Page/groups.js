@@ -34,6 +34,7 @@ export const backlog = ({ pending, has_more }) => (pending || has_more ? `${coun
 
 /** A sentence if the group needs attention. */
 export function groupProblem(group) {
+  if (group.waits_for_majority) return "Waits for a majority of the nodes. Start the absent ones, or repair the network.";
   if (backlog(group) && !group.consumers) return `Backlog of ${backlog(group)}, and no consumer is connected.`;
   if (group.pending >= LONG_BACKLOG) return `Backlog of ${backlog(group)}, with ${plural(group.consumers, "consumer")}.`;
   return group.dropped ? `${plural(group.dropped, "event")} dropped before delivery.` : null;
