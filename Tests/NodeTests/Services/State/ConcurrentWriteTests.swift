@@ -67,6 +67,12 @@ import Testing
         write(.put, #""monday""#, at: 0, by: "bob")
         world.rejoin(byMerging: mergesStates)
         for i in 0..<3 { #expect(world.lostWrites(i) == [#"ada key/k "friday""#]) }
+        let reports = world.send(0, .get("/api/events/topic/hypha.cluster")).text
+        for method in [Method.put, .delete] {
+            _ = world.sendAndWait(0, .make(method, "/api/context/a/other"), method == .put ? #"{"value":0}"# : "")
+        }
+        world.run(milliseconds: 3_000)
+        #expect(world.send(0, .get("/api/events/topic/hypha.cluster")).text == reports, "another key changes no report")
         write(.delete, "", at: 1)
         world.run(milliseconds: 3_000)
         #expect(world.lostWrites(0) == ["ada key/k erased"])

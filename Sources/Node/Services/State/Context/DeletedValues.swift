@@ -122,7 +122,7 @@ package struct DeletedValues: ErasedValues {
         {
             cleaned = data.overwritten(by: ["lost": "erased"])
         }
-        guard cleaned != data else { return false }
+        guard !cleaned.means(data) else { return false }
         reports.append((event.id, type, Name(report["source"]?.plain ?? ""), EventReaders(of: json), cleaned))
         return true
     }
