@@ -191,9 +191,11 @@ package struct Mesh: Sendable {
         // An incompatible peer would refuse the link. Its entries arrive through other members.
         guard member.isPresent, protocols.overlaps(member.protocols) else {
             if let at { targets.remove(at: at) }
-            // Close the link only if the member is dead. A member that left closes its links itself, once its peers
-            // have applied its last entries.
-            if member.state == .dead, let link = link(to: member.replica) { close(link, now: now, into: &effects) }
+            // A member that left closes its links itself, once its peers have applied its last entries. Nobody waits
+            // for those of a removed one, which could otherwise arrive after they were reported as lost.
+            if member.state == .dead || member.state == .removed, let link = link(to: member.replica) {
+                close(link, now: now, into: &effects)
+            }
             return
         }
         if let at {
