@@ -77,8 +77,8 @@ struct EventList {
         return drafts
     }
 
-    /// Validates the event in a range of the bytes, and adds it to `drafts`.
-    static func add(
+    /// Validates the event in a range of the bytes, and adds it to `drafts`. If it is inlined, the compiler copies `fields`.
+    @inline(never) static func add(
         _ fields: borrowing EventFields, _ bytes: RawSpan, _ range: Range<Int>, to drafts: inout EventList,
         _ intake: EventIntake, _ learning: Learning, _ kernel: borrowing Kernel
     )

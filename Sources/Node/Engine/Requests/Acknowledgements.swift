@@ -143,7 +143,7 @@ package struct Acknowledgements: Sendable {
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
     mutating func confirmPublished(
-        _ session: SessionID, ref: [UInt8]?, _ event: AcceptedEvent, _ goal: AckWaits.Goal?, _ sessions: Sessions,
+        _ session: SessionID, ref: [UInt8]?, _ event: AcceptedEvent, _ goal: AckWaits.Goal?, _ sessions: inout Sessions,
         _ blobs: inout BlobStore, _ kernel: inout Kernel, _ reaction: inout Reaction
     ) {
         guard let goal else { return AckResponses.sendPublished(session, ref: ref, event.id, nil, &reaction) }

@@ -79,7 +79,7 @@ package struct EventWriter: ~Copyable, EngineView {
         defer { endLiveEvents() }
         let accepted = try engine.accept(fields, message, &reaction)
         engine.acks.confirmPublished(
-            session, ref: ref, accepted, goal, engine.sessions, &engine.blobs, &engine.kernel, &reaction)
+            session, ref: ref, accepted, goal, &engine.sessions, &engine.blobs, &engine.kernel, &reaction)
     }
 
     /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
