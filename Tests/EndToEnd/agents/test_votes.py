@@ -5,6 +5,7 @@ import time
 import pytest
 
 from support.agents import introduce
+from support.clocks import pass_skew
 from support.cluster import poll
 
 
@@ -61,11 +62,13 @@ def test_a_vote_during_a_partition_is_ended_by_the_majority(hosts, make_cluster)
     vote(cluster[0], "v", "ada", "a")
     vote(cluster[1], "v", "bob", "a")
     vote(cluster[2], "v", "eve", "b")
+    pass_skew()
+    vote(cluster[2], "v", "bob", "b")
     decided = cluster[0].get("/api/votes/v?wait_ms=20000").json()
     assert (decided["outcome"], decided["counts"]) == ("a", {"a": 2, "b": 0})
     assert cluster[2].get("/api/votes/v?wait_ms=1000").json()["status"] == "open"
     assert cluster[2].request("DELETE", "/api/votes/v").json()["code"] == "no_majority"
     hosts.join(2)
     for node in cluster:
-        poll(lambda node=node: node.get("/api/votes/v").json() == decided | {"late": ["eve"]}, 30, "all nodes have that result")
+        poll(lambda node=node: node.get("/api/votes/v").json() == decided | {"late": ["bob", "eve"]}, 30, "all nodes have that result")
         assert [event["type"] for event in node.get("/api/events/topic/hypha.votes").json()] == ["VoteEnded", "VoteOpened"]

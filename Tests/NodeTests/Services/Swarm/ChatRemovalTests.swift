@@ -38,7 +38,8 @@ import Testing
                 #expect(world.messageIDs(i, as: "cy").isEmpty)
             }
         }
-        #expect(world.lostWrites(1).map { $0.prefix(3) }.sorted() == ["bob", "bob", "bob", "eve"])
+        let reports = world.lostWrites(1).map { $0.split(separator: " ").prefix(2).joined(separator: " ") }
+        #expect(reports.sorted() == ["bob join", "bob member/eve", "bob rules", "bob topic", "eve member/cy"])
     }
 
     @Test("Only an admin who has seen a removal lifts it")

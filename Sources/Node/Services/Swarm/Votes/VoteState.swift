@@ -169,8 +169,8 @@ struct VoteState: JSONView {
     /// Agents whose ballots, cast on another side of a partition, missed the end of the vote.
     var late: [Name] {
         guard result != nil else { return [] }
-        let counted = Set(counted.map(\.key))
-        return ballots.map(\.key).filter { !counted.contains($0) }
+        let counted = Dictionary(counted.map { ($0.key, $0.value) }) { $1 }
+        return ballots.filter { counted[$0.key] != $0.value }.map(\.key)
     }
 
     var counts: [(key: Name, value: Int)] {

@@ -61,11 +61,14 @@ package struct ChatRepairs: Service, ~Copyable {
     }
 
     private static func report(_ change: ChatChange, in key: Name, _ tx: inout Transaction) {
-        guard let first = change.writes.first else { return }
-        var write = LostWrite(
-            first.field.text, of: DocumentKind.chat.name(ChatKey(key).id), at: change.id,
-            value: first.text.map { Array($0.utf8) }, rival: nil)
-        (write.kind, write.agent) = (.voidChange, change.author)
-        tx.cluster.report(write)
+        // The report of a membership stands for its role too.
+        let membership = change.writes.first { $0.field.text.hasPrefix(Chat.Field.members.prefix) }
+        for write in membership.map({ [$0] }) ?? change.writes {
+            var lost = LostWrite(
+                write.field.text, of: DocumentKind.chat.name(ChatKey(key).id), at: change.id,
+                value: write.text.map { Array($0.utf8) }, rival: nil)
+            (lost.kind, lost.agent) = (.voidChange, change.author)
+            tx.cluster.report(lost)
+        }
     }
 }
