@@ -39,7 +39,7 @@ struct TurnOnBothSides: Scenario {
         else { throw Violation("each side grants the turn independently", "\(mine) \(theirs)") }
         let refused = AgentAction(operation: .ask(chat: "court", 1))
         let (status, response) = try cluster.response(refused.request, refused.body(0), at: one)
-        guard status == 503, response["message"]?.text?.contains("strict") == true else {
+        guard status == 503, response["message"]?.text?.contains("needs a majority") == true else {
             throw Violation("a minority refuses a strict turn with an explanation", "\(status) \(response)")
         }
         let granted = try cluster.act(.ask(chat: "court", 2), at: other)
