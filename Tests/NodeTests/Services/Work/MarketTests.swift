@@ -198,7 +198,10 @@ struct VoteTests {
             {"id":"v","created_by":"a","question":"?","options":["x","y"],"voters":[],"quorum":2,"deadline_at":"2026-01-01T00:00:00.000Z"}
             """
         put([.create, .set(field: VoteState.termsField.name, value: Array(terms.utf8))])
-        for agent in ["a", "b", "c", "d", "e"] { put([.set(field: "ballot/\(agent)", value: Array("\"x\"".utf8))]) }
+        for agent in ["a", "b", "c", "d", "e"] {
+            let option = results.contains { $0.votes[agent] == 1 } ? "y" : "x"
+            put([.set(field: "ballot/\(agent)", value: Array("\"\(option)\"".utf8))])
+        }
         for result in results {
             let ballots = result.votes.sorted { $0.key < $1.key }.map { ($0.key, JSONValue.number($0.value)) }
             let json = JSONValue.object([("ballots", .object(ballots)), ("at", .number(result.atMs))])

@@ -63,7 +63,7 @@ package struct ChatRepairs: Service, ~Copyable {
     private static func report(_ change: ChatChange, in key: Name, _ tx: inout Transaction) {
         // The report of a membership stands for its role too.
         let membership = change.writes.first { $0.field.text.hasPrefix(Chat.Field.members.prefix) }
-        for write in membership.map({ [$0] }) ?? change.writes {
+        for write in membership.map({ [$0] }) ?? change.writes where write.field.text != Chat.Field.closedAt.name {
             var lost = LostWrite(
                 write.field.text, of: DocumentKind.chat.name(ChatKey(key).id), at: change.id,
                 value: write.text.map { Array($0.utf8) }, rival: nil)
