@@ -188,7 +188,9 @@ class Inbox:
         for wait_ms in polls(wait):
             terms = present(lease=batch.lease, max=limit, wait_ms=wait_ms)
             try:
-                leased = await self._post(batch, "lease", terms, headers={"Hypha-Ack": "local"}, timeout=POLL + RESPONSE_TIMEOUT)
+                leased = await self._post(
+                    batch, "lease", terms, headers={"Hypha-Ack": "local"}, timeout=POLL + RESPONSE_TIMEOUT
+                )
             except NoMajority as error:
                 logger.warning("messages wait: %s", error)
                 continue
