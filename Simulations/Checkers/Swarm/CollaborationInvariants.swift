@@ -230,7 +230,7 @@ extension Cluster {
 
     // MARK: Members
 
-    /// Checks that chat membership follows the last addition or removal. A change of role must not undo a removal.
+    /// Checks that an addition to a chat counts if it has seen all removals. A change of role must not undo a removal.
     private func checkParticipants(_ shown: [String: JSON], _ survives: (Acknowledgement) -> Bool) throws(Violation) {
         for chat in Collaboration.chats {
             guard let participants = shown["chat \(chat)"]?["participants"]?.array?.compactMap(\.text) else { continue }
@@ -259,10 +259,10 @@ extension Cluster {
                         "a removed participant stays removed despite a concurrent change of role",
                         "\(AgentAction.name(agent)) in \(chat)")
                 }
-                if !isIn, let entry = last(entries, survives),
-                    !exits.contains(where: { $0.stamp.map { $0 > entry } ?? true }),
-                    !doubtful.contains(where: isRemoval)
-                {
+                let isAdded = entries.contains { entry in
+                    survives(entry.holder) && exits.allSatisfy { collaboration.hasSeen($0, entry) }
+                }
+                if !isIn, isAdded, !doubtful.contains(where: isRemoval) {
                     throw Violation(
                         "an agent that was added after its last removal is a participant",
                         "\(AgentAction.name(agent)) in \(chat)")

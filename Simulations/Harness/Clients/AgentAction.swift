@@ -189,6 +189,8 @@ struct Collaboration: Sendable {
     private(set) var done: [CompletedAction] = []
     /// The number of unanswered requests for each action. Their nodes may have died.
     private var open: [Int: Int] = [:]
+    /// What a node had applied when it received an addition to a chat, or responded to a removal. By action and node.
+    var membershipViews: [Int: [Int: VersionVector]] = [:]
     /// The simulated time at which a node first received each action.
     private(set) var firstRequestedAt: [Int: UInt64] = [:]
     /// The actions that were sent more than once.
@@ -253,6 +255,14 @@ struct Collaboration: Sendable {
         if case .send(_, _, let id, _) = operation { mail.letters[id] = acts.count }
         acts.append(AgentAction(operation: operation))
         return acts.count - 1
+    }
+
+    /// Whether the node that made an addition had certainly applied a removal.
+    func hasSeen(_ removal: CompletedAction, _ addition: CompletedAction) -> Bool {
+        guard let log = removal.stamp?.replica, let written = membershipViews[removal.place]?[removal.holder.node],
+            let read = membershipViews[addition.place]?[addition.holder.node]
+        else { return false }
+        return read[log] >= written[log]
     }
 
     /// Records a response. A refused action has no effect, but one with a 5xx response may have been applied.

@@ -89,6 +89,9 @@ extension Cluster {
     func decided(_ place: Int, _ response: AgentResponse, _ stamp: HybridTimestamp?, _ number: Int) {
         let call = clientPool.calls[number]
         collaboration.answered(place, response.status, stamp, at: now, by: holder(of: response, number))
+        if case .removeParticipant = collaboration.acts[place].operation {
+            collaboration.membershipViews[place, default: [:]][call.node] = nodes[call.node].read
+        }
         switch response.status {
         case 200..<300:
             statistics.add(.actionsAccepted)

@@ -113,6 +113,11 @@ extension Cluster {
             node.openWrites.insert(call)
             writeHistory.graph.asked(place)
         case .social(let place):
+            if case .addParticipant = collaboration.acts[place].operation,
+                collaboration.membershipViews[place]?[node.index] == nil
+            {
+                collaboration.membershipViews[place, default: [:]][node.index] = node.read
+            }
             guard case .take(let agent, _) = collaboration.acts[place].operation else { return }
             collaboration.mail.begin(call, agent, at: now)
         case .read: break
