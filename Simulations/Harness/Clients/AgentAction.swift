@@ -189,7 +189,7 @@ struct Collaboration: Sendable {
     private(set) var done: [CompletedAction] = []
     /// The number of unanswered requests for each action. Their nodes may have died.
     private var open: [Int: Int] = [:]
-    /// What a node had applied when it received an addition to a chat, or responded to a removal. By action and node.
+    /// By action and node: the node's version vector at the request of an addition, or at the response to a removal.
     var membershipViews: [Int: [Int: VersionVector]] = [:]
     /// The simulated time at which a node first received each action.
     private(set) var firstRequestedAt: [Int: UInt64] = [:]

@@ -191,8 +191,8 @@ package struct Mesh: Sendable {
         // An incompatible peer would refuse the link. Its entries arrive through other members.
         guard member.isPresent, protocols.overlaps(member.protocols) else {
             if let at { targets.remove(at: at) }
-            // A member that left closes its links itself, once its peers have applied its last entries. Nobody waits
-            // for those of a removed one, which could otherwise arrive after they were reported as lost.
+            // A member that left closes its links itself, once its peers have applied its last entries. The link
+            // of a removed member must close now, or its entries could arrive after a peer has reported them as lost.
             if member.state == .dead || member.state == .removed, let link = link(to: member.replica) {
                 close(link, now: now, into: &effects)
             }

@@ -44,7 +44,7 @@ package struct LostWrite: Sendable {
     }
 }
 
-/// The fields of one kind of document that hold what clients have written.
+/// Selects the fields of a document kind whose lost writes are reported.
 package struct ClientFields: Sendable {
     let rule: FieldRule
     /// Turns the stored values into the client's. Returns nil if nothing of the write is lost.

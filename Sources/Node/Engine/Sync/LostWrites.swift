@@ -9,7 +9,7 @@ struct LostWrites: Sendable {
     private static let maximumBytes = 64 << 20
     private static let reportsPerInput = 256
 
-    /// What a log's writer had applied when it wrote the entry `sequence`. Each entry lists only the logs that have advanced
+    /// The version vector of a log's writer at the entry `sequence`. Each entry lists only the logs that have advanced
     /// since the one before it, so the entries are added up, and only once a write may be in conflict.
     private struct Context: Sendable {
         var sequence: UInt64 = 0

@@ -61,7 +61,7 @@ package struct ChatRepairs: Service, ~Copyable {
     }
 
     private static func report(_ change: ChatChange, in key: Name, _ tx: inout Transaction) {
-        // The report of a membership stands for its role too.
+        // An addition or a removal also writes a role, but gets only one report.
         let membership = change.writes.first { $0.field.text.hasPrefix(Chat.Field.members.prefix) }
         for write in membership.map({ [$0] }) ?? change.writes where write.field.text != Chat.Field.closedAt.name {
             var lost = LostWrite(
